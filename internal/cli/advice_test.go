@@ -5,19 +5,6 @@ import (
 	"testing"
 )
 
-func TestQueriesWithoutAnInputSayWhatToWrite(t *testing.T) {
-	for query, want := range map[string]string{
-		"FROM read_csv('x.csv', header=true)": "read_csv takes only one path",
-		"FROM read_text('x.txt')":             "can't call read_text",
-		"FROM 'job:k3x9a-7'":                  "--table NAME=job:k3x9a-7",
-		"FROM input":                          "no input: name files",
-	} {
-		if got := noInputHint(query); !strings.Contains(got, want) {
-			t.Errorf("%s: %s", query, got)
-		}
-	}
-}
-
 func TestAdviceFitsTheFailure(t *testing.T) {
 	needSQL(t)
 	c := place(t, map[string]string{"a.csv": "k,v\n1,7\n2,x\n", "b.csv": "k,w\n1,8\n2,9\n"}).cluster()

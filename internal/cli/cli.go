@@ -39,6 +39,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/view"
@@ -313,7 +314,7 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 	switch {
 	case len(args) == 0:
 		return nil
-	case isJobFile(args[0]):
+	case jobflags.IsJobFile(args[0]):
 		return usage("unknown command %q; to run a job file: millrace run %s", args[0], args[0])
 	}
 	text := fmt.Sprintf("unknown command %q", args[0])

@@ -3,13 +3,11 @@ package cli
 import (
 	"errors"
 	"fmt"
-	"io"
-	"os"
 
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 )
 
 func (a *app) checkCommand() *cobra.Command {
@@ -37,10 +35,10 @@ type faultJSON struct {
 func (a *app) check(paths []string) error {
 	var told api.Faults
 	for _, path := range paths {
-		spec, err := a.readJob(path)
-		faults := checkZone(spec.GetTimeZone(), path)
+		spec, err := jobflags.ReadFile(path)
+		faults := jobflags.CheckTimeZone(spec.GetTimeZone(), path)
 		if err != nil && !errors.As(err, &faults) {
-			return err
+			return &exitError{statusUsage, err}
 		}
 		told = append(told, faults...)
 	}
@@ -72,26 +70,4 @@ func (a *app) tellFaults(faults api.Faults) {
 // toJSON is a fault with names for programs.
 func toJSON(f api.Fault) faultJSON {
 	return faultJSON{File: f.File, Line: f.Line, Column: f.Column, Path: f.Path, Problem: f.Problem, Meant: f.Meant}
-}
-
-// readJob reads a job file; "-" is standard input.
-func (a *app) readJob(path string) (*pb.JobSpec, error) {
-	file, name := a.stdin, "stdin"
-	if path != stdinName {
-		opened, err := os.Open(path)
-		if err != nil {
-			return nil, usage("job file: %w", err)
-		}
-		defer opened.Close()
-		file, name = opened, path
-	}
-	data, err := io.ReadAll(io.LimitReader(file, api.MaxJobFileBytes+1))
-	if err != nil {
-		return nil, usage("job file: %w", err)
-	}
-	spec, err := api.ParseJob(data, name)
-	if err != nil {
-		return nil, &exitError{statusUsage, err}
-	}
-	return spec, nil
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
@@ -155,7 +156,7 @@ func (a *app) tellReplayed(ctx context.Context, o *pb.Outcome, parts []processor
 	}
 	done := o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_DONE
 	if !done && o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS {
-		view.WriteFailure(a.stderr, "the batch", o.GetFailure(), withFlags)
+		view.WriteFailure(a.stderr, "the batch", o.GetFailure(), jobflags.WithFlagNames)
 		return &exitError{status: statusFailed}
 	}
 	if err := a.writeParts(ctx, parts, asked); err != nil {

@@ -27,10 +27,10 @@ Ctrl-C. In a pipe or with --json, the view is printed once.`,
 		Args:    cobra.NoArgs,
 	}
 	every := time.Second
-	cmd.Flags().Var(&value{kind: "time", parse: func(s string) (err error) {
+	cmd.Flags().Var(settings.Func("time", func(s string) (err error) {
 		every, err = settings.Time(100 * time.Millisecond)(s)
 		return err
-	}}, "every", "the refresh interval (default 1s)")
+	}), "every", "the refresh interval (default 1s)")
 	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		return a.top(ctx, conn, every)
 	})

@@ -196,10 +196,10 @@ command lists the selected workers.`,
 			return a.tellHandover(ends, next)
 		})
 	}
-	cmd.Flags().Var(&value{kind: "time", parse: func(s string) (err error) {
+	cmd.Flags().Var(settings.Func("time", func(s string) (err error) {
 		within, err = settings.Time(0)(s)
 		return err
-	}}, "within", "how long to wait for running batches (default 30s)")
+	}), "within", "how long to wait for running batches (default 30s)")
 	return cmd
 }
 

@@ -18,6 +18,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 )
 
@@ -274,9 +275,9 @@ func (r fieldTables) table(title, prefix string, p *part, m protoreflect.Message
 
 // flagsOfField returns the flags that set a field, each after a comma.
 func flagsOfField(path string) (flags string) {
-	for _, known := range jobFields() {
-		if known.field == path && known.name != "" {
-			flags += ", `--" + known.name + "`"
+	for _, known := range jobflags.Fields() {
+		if known.Path == path {
+			flags += ", `--" + known.Flag + "`"
 		}
 	}
 	return flags

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	sources "github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -20,15 +21,10 @@ import (
 // The result of an earlier job becomes an upload of the new job. The client reads it as `result` does,
 // so the same access rules apply, and the new job doesn't depend on how long the result is kept.
 
-// resultPrefix begins a path that stands for the result of a job, such as job:k3x9a-7.
-const resultPrefix = "job:"
-
-func isResult(path string) bool { return strings.HasPrefix(path, resultPrefix) }
-
 // resultsOf returns the results among a job's files and tables.
 func resultsOf(spec *pb.JobSpec) []string {
 	paths := slices.AppendSeq(slices.Clone(spec.GetSource().GetFiles()), maps.Values(spec.GetTables()))
-	paths = slices.DeleteFunc(paths, func(path string) bool { return !isResult(path) })
+	paths = slices.DeleteFunc(paths, func(path string) bool { return !jobflags.IsResult(path) })
 	slices.Sort(paths)
 	return slices.Compact(paths)
 }
@@ -36,10 +32,10 @@ func resultsOf(spec *pb.JobSpec) []string {
 // checkResults checks that a submitted job can read the results that it names.
 func checkResults(spec *pb.JobSpec, upload bool) error {
 	results, files := resultsOf(spec), spec.GetSource().GetFiles()
-	switch isFile := func(path string) bool { return !isResult(path) }; {
+	switch isFile := func(path string) bool { return !jobflags.IsResult(path) }; {
 	case len(results) > 0 && spec.GetFollow() != nil:
 		return usage("a stream can't read %s: save the result to a file with millrace result, and name that file", results[0])
-	case !upload && slices.ContainsFunc(files, isResult) && slices.ContainsFunc(files, isFile):
+	case !upload && slices.ContainsFunc(files, jobflags.IsResult) && slices.ContainsFunc(files, isFile):
 		return usage("the input has both files and the result of a job: add --upload to upload the files too, or make the result a table")
 	}
 	return nil
@@ -73,7 +69,7 @@ func (r *remote) storeResults(ctx context.Context, folder string) (*pb.JobSpec, 
 // storeResult waits for a job, and writes its result to a file. Records become Parquet, which is
 // compressed, or Arrow if Parquet would change their types.
 func (r *remote) storeResult(ctx context.Context, name, folder string) (path string, err error) {
-	id := strings.TrimPrefix(name, resultPrefix)
+	id := strings.TrimPrefix(name, jobflags.ResultPrefix)
 	for job, err := range r.client.Watch(ctx, id) {
 		switch {
 		case err != nil:

@@ -7,6 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/millrace/millrace/internal/cli/jobflags"
 )
 
 // helpWidth is how wide a help text may be, in cells.
@@ -23,7 +25,7 @@ const otherLimits = "limits.*"
 
 // runGroups are the flags of `run` by task, the most used first.
 var runGroups = []flagGroup{
-	{"Process the input", append(processorFlags, "table", "table-option")},
+	{"Process the input", append(jobflags.Processors, "table", "table-option")},
 	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single"}},
 	{"Read the input", []string{"format", "types", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "store", "key"}},
@@ -65,10 +67,10 @@ func (g flagGroup) names(all []flagGroup) []string {
 		return g.flags
 	}
 	var limits []string
-	for _, flag := range jobFields() {
-		named := slices.ContainsFunc(all, func(g flagGroup) bool { return slices.Contains(g.flags, flag.name) })
-		if strings.HasPrefix(flag.field, "limits.") && !named {
-			limits = append(limits, flag.name)
+	for _, flag := range jobflags.Fields() {
+		named := slices.ContainsFunc(all, func(g flagGroup) bool { return slices.Contains(g.flags, flag.Flag) })
+		if strings.HasPrefix(flag.Path, "limits.") && !named {
+			limits = append(limits, flag.Flag)
 		}
 	}
 	return slices.Concat(g.flags[:at], limits, g.flags[at+1:])

@@ -9,7 +9,6 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/view"
 )
 
 var (
@@ -19,8 +18,6 @@ var (
 	placeholder = regexp.MustCompile(`[\s/]\{/{0,2}\.?\}`)
 	// usesBraces matches programs that interpret {} themselves.
 	usesBraces = regexp.MustCompile(`\b(xargs|find|parallel|jq|[gm]?awk|perl|python3?)\b`)
-	// readerCall matches the start of a call of a function that reads files, such as read_csv.
-	readerCall = regexp.MustCompile(`(?i)\b(read_\w+|parquet_scan)\s*\(`)
 	// usageError matches a program's complaint about its arguments.
 	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
 )
@@ -44,26 +41,6 @@ func commandHint(spec *pb.JobSpec) string {
 		}
 	}
 	return ""
-}
-
-// noInputHint says why the query of a job without an input reads nothing, and what to write.
-func noInputHint(query string) string {
-	refs := api.TableRefs(query)
-	if i := slices.IndexFunc(refs, func(r api.TableRef) bool { return isResult(r.Name) }); i >= 0 {
-		return fmt.Sprintf("a query can't name the result %s: give it to millrace submit as the input and write FROM input, "+
-			"or add --table NAME=%[1]s and write FROM NAME", view.Plain(refs[i].Name))
-	}
-	call := readerCall.FindStringSubmatch(query)
-	switch {
-	case call == nil || slices.ContainsFunc(refs, func(r api.TableRef) bool { return api.IsInputName(r.Name) }):
-		return "no input: name files, folders or patterns, or - for standard input; or let the query read only files, " +
-			"as in FROM 'data.csv', and tables, as in --table NAME=FILE"
-	case api.IsReader(call[1]):
-		return call[1] + " takes only one path or pattern here: write FROM 'data.csv', and give options as flags, " +
-			"such as --csv-header, or --table-option for one of several files"
-	}
-	return "a query can't call " + call[1] + ": write FROM 'data.csv' for CSV, JSON, Parquet or Arrow; " +
-		"for lines of text, name the files as the input and write SELECT line FROM input"
 }
 
 // warnAboutCommand prints commandHint before the job starts, because such a job may succeed.

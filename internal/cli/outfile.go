@@ -15,12 +15,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	sinks "github.com/millrace/millrace/internal/engine/sink"
 	sources "github.com/millrace/millrace/internal/engine/source"
 )
-
-// stdoutName is the value of --output that means standard output.
-const stdoutName = "-"
 
 // outputFile is the file of `-o out.parquet`. The job knows nothing about it: the client reads the
 // result as it does for standard output, writes it to a temporary file, and renames that file when
@@ -36,39 +34,6 @@ type outputFile struct {
 	to       io.WriteCloser // compresses into temp; nil before the first write
 	unsent   int            // bytes since the last startWriteback
 	saved    fs.FileInfo    // nil until commit
-}
-
-// unsupportedCompressions are extensions that name a file which we can't write.
-var unsupportedCompressions = []string{".bz2", ".xz", ".lz4", ".zip"}
-
-// namesFile reports whether a value of --output is a file and not a folder.
-func namesFile(path string) bool {
-	if info, err := os.Stat(path); err == nil && info.IsDir() || strings.HasSuffix(path, "/") || strings.Contains(path, "://") {
-		return false
-	}
-	_, uncompressed := api.CompressionOf(path)
-	return uncompressed != path || sources.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED ||
-		slices.Contains(unsupportedCompressions, filepath.Ext(path))
-}
-
-// takeOutput removes the job's sink if --output names a file or standard output.
-func (f *jobFlags) takeOutput(spec *pb.JobSpec) error {
-	to := spec.GetSink().GetFiles()
-	switch path := to.GetFolder(); {
-	case !f.anyChanged("output") || path != stdoutName && !namesFile(path):
-	case f.anyChanged("output-name"):
-		return usage("--output-name writes many files, so --output must be a folder, such as out/")
-	case len(to.GetPartitionBy()) > 0:
-		return usage("--partition-by writes many files, so --output must be a folder, such as out/")
-	case path == stdoutName:
-		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat()}
-	case spec.GetFollow() != nil:
-		return usage("a stream never ends, so it can't finish the file %s: use a folder (-o out/), or redirect standard output", path)
-	default:
-		f.file = &outputFile{path: path, overwrite: f.anyChanged("overwrite") && to.GetOverwrite()}
-		spec.Sink = nil
-	}
-	return nil
 }
 
 // extension returns the file's extension without the compression, or "" for a nil file.
@@ -101,7 +66,7 @@ func (a *app) openOutput(ctx context.Context, spec *pb.JobSpec, f *outputFile) (
 	if f == nil {
 		return &output{to: a.stdout}, nil
 	}
-	if ext := strings.ToLower(filepath.Ext(f.path)); slices.Contains(unsupportedCompressions, ext) {
+	if ext := strings.ToLower(filepath.Ext(f.path)); slices.Contains(jobflags.UnsupportedCompressions, ext) {
 		return nil, usage("can't write %s files: use .gz or .zst", ext)
 	} else if ext != f.extension() && sources.FormatCalled(f.path) > pb.Format_FORMAT_JSON {
 		return nil, usage("can't write %s: only text, CSV and JSON can be compressed this way; remove %s", f.path, ext)

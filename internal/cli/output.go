@@ -14,6 +14,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -27,12 +29,12 @@ const formatTable = "table"
 // addFormatFlag adds --output-format to a command.
 func addFormatFlag(cmd *cobra.Command, to *string) {
 	names := strings.Join(outputFormats, ", ")
-	cmd.Flags().Var(&value{kind: "format", parse: func(s string) error {
+	cmd.Flags().Var(settings.Func("format", func(s string) error {
 		if *to = s; s != "" && !slices.Contains(outputFormats, s) {
 			return fmt.Errorf("%q is not one of %s", s, names)
 		}
 		return nil
-	}}, "output-format", "the result's format: "+names)
+	}), "output-format", "the result's format: "+names)
 	complete(cmd, "output-format", outputFormats...)
 }
 
@@ -59,7 +61,7 @@ func (a *app) chooseForm(spec *pb.JobSpec, o *runOptions) (outputForm, error) {
 	}
 	form, err := a.chooseOutput(spec, cmp.Or(o.format, o.file.formatFor(made)), false)
 	if form.format == "csv" && o.file.delimiter() != 0 {
-		sink(spec).Format = pb.Format_FORMAT_ARROW // workers write CSV with commas only
+		jobflags.EnsureSink(spec).Format = pb.Format_FORMAT_ARROW // workers write CSV with commas only
 	}
 	return form, err
 }
@@ -84,7 +86,7 @@ func (a *app) chooseOutput(spec *pb.JobSpec, asked string, terminal bool) (outpu
 		asked = "csv"
 	}
 	if asked != "" {
-		sink(spec).Format = formatOfJob(spec, asked)
+		jobflags.EnsureSink(spec).Format = formatOfJob(spec, asked)
 	}
 	return outputForm{asked, terminal}, nil
 }
@@ -101,7 +103,7 @@ func (a *app) endlessOutput(spec *pb.JobSpec, asked string) (outputForm, error) 
 	if asked == formatTable || formatNamed(asked) > pb.Format_FORMAT_JSON {
 		return outputForm{}, usage("--output-format %s needs a complete result, but a stream never ends: use lines, csv or json", asked)
 	}
-	sink(spec).Format = formatNamed(asked)
+	jobflags.EnsureSink(spec).Format = formatNamed(asked)
 	return outputForm{format: asked}, nil
 }
 
@@ -113,7 +115,7 @@ func fileOutput(spec *pb.JobSpec, asked string) error {
 		return usage("--output-format table is for terminals; for a folder, use one of %s",
 			strings.Join(api.ShortNames(pb.Format(0).Descriptor()), ", "))
 	default:
-		sink(spec).Format = formatNamed(asked)
+		jobflags.EnsureSink(spec).Format = formatNamed(asked)
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	sources "github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -53,7 +54,7 @@ func pipesOf(spec *pb.JobSpec) map[string]string {
 // storePipes replaces standard input and pipes with files in folder: copies, or a link to the
 // file that standard input comes from.
 func (r *job) storePipes(ctx context.Context, folder string) error {
-	s, pipes := source(r.spec), pipesOf(r.spec)
+	s, pipes := jobflags.EnsureSource(r.spec), pipesOf(r.spec)
 	switch piped := slices.ContainsFunc(s.GetFiles(), func(name string) bool { return pipes[name] != "" }); {
 	case piped && r.spec.GetFollow() != nil:
 		return usage("a stream can follow a pipe only as standard input: write PROGRAM | millrace run --follow … -")

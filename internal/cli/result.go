@@ -9,6 +9,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 )
 
 const resultLong = `Wait for a job to finish, then print its result or save it to a file. You can
@@ -35,7 +36,7 @@ func (a *app) resultCommand() *cobra.Command {
 	cmd.Flags().BoolVarP(&options.quiet, "quiet", "q", false, "hide progress while waiting")
 	cmd.Flags().BoolVar(&options.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
 	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		if file.path != "" && file.path != stdoutName {
+		if file.path != "" && file.path != jobflags.Stdout {
 			options.file = &file
 		}
 		return a.result(ctx, conn, args[0], &options)

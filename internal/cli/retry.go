@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -101,7 +102,7 @@ func (a *app) tellRetried(begun *pb.RetryJobResponse, last *pb.Job) error {
 	case a.json:
 		err = a.printJSONLine(v)
 	case v.Failure != nil:
-		view.WriteFailure(a.stderr, "the retry", last.GetFailure(), withFlags)
+		view.WriteFailure(a.stderr, "the retry", last.GetFailure(), jobflags.WithFlagNames)
 		fmt.Fprintf(a.stderr, "millrace: job %s is unchanged and still has its bad records\n", id)
 	default:
 		err = a.print("%s\n", v)

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"runtime"
 	"runtime/debug"
 	"slices"
@@ -17,6 +16,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/early"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/duckdb"
@@ -105,18 +105,17 @@ func (a *app) runCommand() *cobra.Command {
 		Use: runName + " [job.yaml] [file, folder or pattern…]", Short: "Run a job on this machine",
 		Long: runLong, Example: runExample,
 	}
-	flags := addJobFlags(cmd)
+	flags := jobflags.Add(cmd)
 	o := &runOptions{}
 	o.addTelling(cmd)
 	addRunSettings(cmd, o)
 	a.completeFunctions(cmd)
 	groupFlags(cmd, runGroups)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		spec, err := a.jobOf(flags, args)
+		spec, err := a.parseJob(flags, args, o)
 		if err != nil {
 			return err
 		}
-		o.file = flags.file
 		return a.run(cmd.Context(), spec, o)
 	}
 	return cmd
@@ -149,86 +148,23 @@ func (o *runOptions) addTelling(cmd *cobra.Command) {
 	set.StringVar(&o.stats, "stats", "", "write detailed statistics to this `file`, as JSON")
 }
 
+// parseJob returns the job that a command line describes, and records its output file in o.
+func (a *app) parseJob(flags *jobflags.Flags, args []string, o *runOptions) (*pb.JobSpec, error) {
+	job, err := flags.Parse(args)
+	if err != nil {
+		return nil, &exitError{statusUsage, err}
+	}
+	if job.Warning != "" {
+		fmt.Fprintln(a.stderr, "millrace:", view.Plain(job.Warning))
+	}
+	if job.OutputFile != "" {
+		o.file = &outputFile{path: job.OutputFile, overwrite: job.Overwrite}
+	}
+	return job.Spec, nil
+}
+
 func (a *app) completeFunctions(cmd *cobra.Command) {
 	complete(cmd, "function", a.functions.Names()...)
-}
-
-// jobOf is the job of a command line: a job file's or a new one, with what flags
-// and paths say.
-func (a *app) jobOf(flags *jobFlags, args []string) (*pb.JobSpec, error) {
-	if flags.changed(processorFlags...) > max(flags.changed("mapper", "reducer"), 1) {
-		return nil, usage("use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file")
-	}
-	spec := &pb.JobSpec{}
-	if !flags.anyChanged(processorFlags...) && len(args) > 0 && isJobFile(args[0]) {
-		var err error
-		if spec, err = a.readJob(args[0]); err != nil {
-			return nil, err
-		}
-		flags.filed, args = true, args[1:]
-	}
-	if len(args) > 0 {
-		a.tellJobAsInput(flags, args)
-		replaceSource(spec, args)
-	}
-	flags.spec(spec)
-	if err := flags.takeOutput(spec); err != nil {
-		return nil, err
-	}
-	if err := a.whatIsMissing(spec); err != nil {
-		return nil, err
-	}
-	if err := takeModules(spec); err != nil {
-		return nil, err
-	}
-	if spec.GetTimeZone() == "" {
-		spec.TimeZone = localZone()
-	}
-	if faults := append(api.Check(spec), checkZone(spec.GetTimeZone(), "")...); len(faults) > 0 {
-		return nil, &exitError{statusUsage, flags.inFlags(faults)}
-	}
-	return spec, nil
-}
-
-// tellJobAsInput says when a job file is what a job is to read: with a processor
-// on the command line there is no other job, and whoever meant to replace that of
-// the file would wonder.
-func (a *app) tellJobAsInput(flags *jobFlags, args []string) {
-	if flags.filed || len(args) > 1 || !isJobFile(args[0]) {
-		return
-	}
-	// The YAML parser needs minutes to describe a syntax error in a long line of JSON data.
-	const usualJobBytes = 8 << 10
-	if info, err := os.Stat(args[0]); err != nil || !info.Mode().IsRegular() || info.Size() > usualJobBytes {
-		return
-	}
-	if _, err := a.readJob(args[0]); err == nil {
-		fmt.Fprintf(a.stderr, "millrace: the job file %s is read as input: "+
-			"to run it as a job, remove --sql, --command, --python or --function\n", view.Plain(args[0]))
-	}
-}
-
-func isJobFile(path string) bool {
-	return slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(filepath.Ext(path)))
-}
-
-// replaceSource gives a job other records, in the same format.
-func replaceSource(spec *pb.JobSpec, paths []string) {
-	s := source(spec)
-	s.Files, s.Stdin, s.Records, s.Range = paths, false, nil, nil
-}
-
-// whatIsMissing tells who has said too little for a job what else there is to say.
-func (a *app) whatIsMissing(spec *pb.JobSpec) error {
-	switch {
-	case len(spec.GetStages()) == 0:
-		return usage("nothing to do: give a job file, or one of --sql, --command, --python and --function\nSee: %s --help", a.command)
-	case api.LacksInput(spec) && spec.GetFollow() == nil && spec.GetStages()[0].GetSql() != "":
-		return usage("%s", noInputHint(spec.GetStages()[0].GetSql()))
-	case api.LacksInput(spec):
-		return usage("no input: name files, folders or patterns, or - for standard input")
-	}
-	return nil
 }
 
 // run runs a job, or explains it.

@@ -17,6 +17,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
 	sources "github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/view"
@@ -128,17 +129,16 @@ func (a *app) updateCommand() *cobra.Command {
 
 // submitting makes a command one that submits a job, after it has taken its own arguments.
 func (a *app) submitting(cmd *cobra.Command, take func(*submitOptions, []string) []string) *cobra.Command {
-	flags := addJobFlags(cmd)
-	flags.sharing()
+	flags := jobflags.Add(cmd)
+	flags.AddSharing()
 	o := addSubmitFlags(cmd)
 	a.completeFunctions(cmd)
 	groupFlags(cmd, submitGroups())
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		spec, err := a.jobOf(flags, take(o, args))
+		spec, err := a.parseJob(flags, take(o, args), &o.run)
 		if err != nil {
 			return err
 		}
-		o.run.file = flags.file
 		return a.submit(cmd.Context(), spec, o)
 	}
 	return cmd
@@ -153,16 +153,16 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.BoolVar(&o.upload, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
 	f.StringVar(&o.key, "key", "", "an idempotency key: submitting again with the same `text` returns the same job")
 	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
-	f.VarP(&value{kind: "time", parse: func(s string) error {
+	f.VarP(settings.Func("time", func(s string) error {
 		keep, err := settings.Time(0)(s)
 		o.keep = &keep
 		return err
-	}}, "keep", "", "how long to keep the ended job and its result; 0 streams the result once (default: the coordinator's --keep-for)")
+	}), "keep", "", "how long to keep the ended job and its result; 0 streams the result once (default: the coordinator's --keep-for)")
 	settings.Mark(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for")
-	f.VarP(&value{kind: "time", parse: func(s string) (err error) {
+	f.VarP(settings.Func("time", func(s string) (err error) {
 		o.finishBy, err = api.ParseUntil(s, time.Now())
 		return err
-	}}, "finish-by", "", "the target for autoscaling (workers --wanted): 07:00 local time, 2h, or 2030-12-31T07:00 (default 10m)")
+	}), "finish-by", "", "the target for autoscaling (workers --wanted): 07:00 local time, 2h, or 2030-12-31T07:00 (default 10m)")
 	return o
 }
 
@@ -180,7 +180,7 @@ func (a *app) submit(ctx context.Context, spec *pb.JobSpec, o *submitOptions) er
 		return err
 	}
 	if !said && o.run.format == "" && form.format != "" {
-		sink(spec).Format = pb.Format_FORMAT_ARROW // `result` can make anything of it
+		jobflags.EnsureSink(spec).Format = pb.Format_FORMAT_ARROW // `result` can make anything of it
 	}
 	out, err := a.openOutput(ctx, spec, o.run.file)
 	if err != nil {
@@ -253,10 +253,10 @@ func placeFiles(spec *pb.JobSpec) error {
 		return fmt.Errorf("find the working directory: %w", err)
 	}
 	if s := spec.GetSource(); len(s.GetFiles()) > 0 || len(api.Tables(spec)) > len(spec.GetTables()) {
-		source(spec).Folder = filepath.Clean(absolute(here, s.GetFolder()))
+		jobflags.EnsureSource(spec).Folder = filepath.Clean(absolute(here, s.GetFolder()))
 	}
 	for name, path := range spec.GetTables() {
-		if !isResult(path) {
+		if !jobflags.IsResult(path) {
 			spec.Tables[name] = filepath.Clean(sources.Below(&pb.Source{Folder: here}, path))
 		}
 	}
@@ -306,7 +306,7 @@ func (a *app) takeAlong(ctx context.Context, spec *pb.JobSpec) error {
 	lines := strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
 	s.Files, s.Stdin, s.Records = nil, false, lines
 	if b := spec.GetBatch(); b.GetBatches() == 0 && b.GetRecords() == 0 && b.GetBytes() == 0 {
-		batch(spec).Batches = 1 // as the file would be that `run` makes of it
+		jobflags.EnsureBatching(spec).Batches = 1 // as the file would be that `run` makes of it
 	}
 	return nil
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -92,7 +93,7 @@ func (r *job) tellUnnamed(f *pb.Failure) {
 
 // tellFailure prints why a job failed and what may help. The spec may be nil.
 func tellFailure(to io.Writer, f *pb.Failure, spec *pb.JobSpec) {
-	view.WriteFailure(to, "the job", f, withFlags)
+	view.WriteFailure(to, "the job", f, jobflags.WithFlagNames)
 	if hint := failureHint(f, spec); hint != "" {
 		fmt.Fprintln(to, " ", hint)
 	}

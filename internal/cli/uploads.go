@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	input "github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -80,7 +81,7 @@ func (u *uploads) tables(ctx context.Context, tables []*pb.Table) {
 // or a Python file and the modules that it imports from its folder.
 func (u *uploads) programs(stage *pb.Stage) error {
 	if path, name, ok := api.SplitPython(stage.GetPython()); ok {
-		beside := imported(path)
+		beside := jobflags.LocalImports(path)
 		if len(beside) == 0 {
 			return nil // its text is in the job
 		}
@@ -101,7 +102,7 @@ func (u *uploads) programs(stage *pb.Stage) error {
 		if err != nil || !info.Mode().IsRegular() {
 			continue // the program makes it, perhaps
 		}
-		for _, file := range append(imported(word), word) {
+		for _, file := range append(jobflags.LocalImports(word), word) {
 			if err := u.program(file); err != nil {
 				return err
 			}

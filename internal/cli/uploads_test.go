@@ -3,49 +3,11 @@ package cli
 import (
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
-
-// The modules that lie beside a file go along with it, and no others.
-func TestImported(t *testing.T) {
-	folder := t.TempDir()
-	for name, text := range map[string]string{
-		"main.py":              "import os, first as f, second.part\nfrom json import dumps\nif True:\n\tfrom third import (\n\t\tone)\n# import unused\n",
-		"first.py":             "import main, fourth\n",
-		"second/__init__.py":   "",
-		"second/part.py":       "from fifth import x",
-		"second/words.txt":     "data",
-		"second/__pycache__/x": "no source",
-		"third.py":             "",
-		"fourth.py":            "import first",
-		"fifth.py":             "",
-		"unused.py":            "",
-		"script.sh":            "import first",
-	} {
-		path := filepath.Join(folder, name)
-		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	var got []string
-	for _, path := range imported(filepath.Join(folder, "main.py")) {
-		got = append(got, strings.TrimPrefix(path, folder+"/"))
-	}
-	slices.Sort(got)
-	if want := "fifth.py first.py fourth.py second/__init__.py second/part.py second/words.txt third.py"; strings.Join(got, " ") != want {
-		t.Errorf("they are %q", got)
-	}
-	if got := imported(filepath.Join(folder, "script.sh")); got != nil {
-		t.Errorf("a shell's script imports %q", got)
-	}
-}
 
 // What a command names with ./ goes along once; what it makes, or finds elsewhere, doesn't.
 func TestProgramsOfACommand(t *testing.T) {

@@ -31,6 +31,19 @@ func (v *value) String() string     { return v.show() }
 func (v *value) Type() string       { return v.kind }
 func (v *value) Set(s string) error { return v.parse(s) }
 
+// Func returns a flag value that passes its text to parse. The help shows kind as the placeholder
+// for the value. The flag is not a setting unless the caller marks it with Mark.
+func Func(kind string, parse func(string) error) pflag.Value {
+	var text string
+	return &value{kind: kind, show: func() string { return text }, parse: func(s string) error {
+		err := parse(s)
+		if err == nil {
+			text = s
+		}
+		return err
+	}}
+}
+
 // add adds a setting whose text becomes a T. otherwise says what its default is,
 // where it is found later.
 func add[T any](f Flags, to *T, name, kind, otherwise, usage string, parse func(string) (T, error), show func(T) string) *pflag.Flag {

@@ -1,4 +1,4 @@
-package cli
+package jobflags
 
 import (
 	"cmp"
@@ -10,41 +10,42 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// addJobFlags gives cmd the flags that describe a job.
-func addJobFlags(cmd *cobra.Command) *jobFlags {
-	f := &jobFlags{cmd: cmd}
+// Add adds the job flags to cmd.
+func Add(cmd *cobra.Command) *Flags {
+	f := &Flags{cmd: cmd}
 	cmd.Flags().SortFlags = false
 	f.processors()
 	f.source()
-	f.endless()
+	f.stream()
 	f.sink()
-	f.cut()
+	f.batching()
 	f.limits()
 	f.command()
 	f.python()
 	return f
 }
 
-// processorFlags make the job's stages.
-var processorFlags = []string{"sql", "command", "python", "function", "mapper", "reducer"}
+// Processors lists the flags that create the job's stages.
+var Processors = []string{"sql", "command", "python", "function", "mapper", "reducer"}
 
-// spec applies the given flags to a job, in the order of their declaration. Processors come first,
-// because other flags set options of their stages.
-func (f *jobFlags) spec(spec *pb.JobSpec) {
-	if f.anyChanged("batches", "batch-records", "batch-bytes") {
-		batch(spec).Batches, batch(spec).Records, batch(spec).Bytes = 0, 0, 0
+// apply sets the field of each flag on the command line, in the order in which the flags were added.
+// Processors come first, because other flags set options of their stages.
+func (f *Flags) apply(spec *pb.JobSpec) {
+	if f.anyGiven("batches", "batch-records", "batch-bytes") {
+		b := EnsureBatching(spec) // these three exclude each other, so a flag replaces the job file's choice
+		b.Batches, b.Records, b.Bytes = 0, 0, 0
 	}
 	for _, flag := range f.all {
-		if f.anyChanged(flag.name) {
+		if f.anyGiven(flag.name) {
 			flag.apply(spec, flag.parsed)
 		}
 	}
 }
 
-func (f *jobFlags) anyChanged(names ...string) bool { return f.changed(names...) > 0 }
+func (f *Flags) anyGiven(names ...string) bool { return f.countGiven(names...) > 0 }
 
-// changed is how many of the flags were given.
-func (f *jobFlags) changed(names ...string) int {
+// countGiven returns how many of the named flags are on the command line.
+func (f *Flags) countGiven(names ...string) int {
 	n := 0
 	for _, name := range names {
 		if f.cmd.Flags().Changed(name) {
@@ -54,20 +55,20 @@ func (f *jobFlags) changed(names ...string) int {
 	return n
 }
 
-func (f *jobFlags) processors() {
+func (f *Flags) processors() {
 	f.text("sql", "stages[].sql", "query", "run a SQL query; FROM input reads the whole input, FROM batch one batch at a time").inStages(onlyStage)
 	f.text("command", "stages[].command", "program", "run a program for each file or batch, with the records on its standard input").inStages(onlyStage)
 	f.text("python", "stages[].python", "FILE.py:FUNCTION", "call a Python function for each record").inStages(onlyStage)
 	f.text("function", "stages[].function", "name", "call a Go function that is compiled into this binary").inStages(onlyStage)
 	f.mapReduce()
-	f.text("columns", "stages[].columns", "columns", "the output columns of the program or Python function, such as 'id BIGINT, name VARCHAR'").inStages(lastWriter)
+	f.text("columns", "stages[].columns", "columns", "the output columns of the program or Python function, such as 'id BIGINT, name VARCHAR'").inStages(lastUserCode)
 	f.field("table", "tables", "name a file, folder or pattern as a table, such as users=users.csv (repeatable)")
 	f.tableOptions()
 	f.text("time-zone", "time_zone", "name", "the time zone for queries, such as Europe/Vienna (default local)")
 	f.text("name", "name", "name", "a name for the job, shown in lists")
 }
 
-func (f *jobFlags) source() {
+func (f *Flags) source() {
 	f.field("format", "source.format", "the input format (detected by default)")
 	f.field("compression", "source.compression", "the input compression (detected by default)")
 	f.text("record-start", "source.record_start", "regexp", "read records of several lines; each begins with a line that matches, such as '^>'")
@@ -79,23 +80,23 @@ func (f *jobFlags) source() {
 	f.field("max-record", "source.max_record_bytes", "the maximum size of a record (default 16MiB)")
 }
 
-func (f *jobFlags) csv() {
-	flag(f, "csv-delimiter", "source.csv.delimiter", "text", `the field separator, such as ';', '||', '\t', '\x01' or whitespace`, delimiter)
-	flag(f, "csv-quote", "source.csv.quote", "byte", "the quote character; '' for none", oneByte)
-	flag(f, "csv-escape", "source.csv.escape", "byte", "the character that escapes a quote inside a quoted field", oneByte)
+func (f *Flags) csv() {
+	flag(f, "csv-delimiter", "source.csv.delimiter", "text", `the field separator, such as ';', '||', '\t', '\x01' or whitespace`, parseDelimiter)
+	flag(f, "csv-quote", "source.csv.quote", "byte", "the quote character; '' for none", parseByte)
+	flag(f, "csv-escape", "source.csv.escape", "byte", "the character that escapes a quote inside a quoted field", parseByte)
 	f.field("csv-header", "source.csv.header", "the first line of each file is a header; =false if it is data")
 	f.field("csv-skip", "source.csv.skip", "skip this many lines at the start of each file")
-	flag(f, "csv-comment", "source.csv.comment", "byte", "the character that starts a comment line", oneByte)
+	flag(f, "csv-comment", "source.csv.comment", "byte", "the character that starts a comment line", parseByte)
 	f.list("csv-null", "source.csv.nulls", "text", "a value that means NULL, such as NA (repeatable)")
 	f.field("csv-null-padding", "source.csv.null_padding", "read missing fields at the end of a record as NULL")
-	flag(f, "csv-decimal", "source.csv.decimal", "byte", "the decimal mark of numbers, such as ','", oneByte)
-	flag(f, "csv-thousands", "source.csv.thousands", "byte", "the separator between groups of digits, such as '.'", oneByte)
+	flag(f, "csv-decimal", "source.csv.decimal", "byte", "the decimal mark of numbers, such as ','", parseByte)
+	flag(f, "csv-thousands", "source.csv.thousands", "byte", "the separator between groups of digits, such as '.'", parseByte)
 	f.text("csv-date-format", "source.csv.date_format", "format", "the strftime format of dates, such as %d.%m.%Y")
 	f.text("csv-timestamp-format", "source.csv.timestamp_format", "format", "the strftime format of timestamps")
 	f.field("csv-strict", "source.csv.strict", "treat malformed CSV as bad records; =false reads it leniently")
 }
 
-func (f *jobFlags) endless() {
+func (f *Flags) stream() {
 	f.boolean("follow", "follow", "keep running and process new input as it arrives").apply = func(s *pb.JobSpec, on any) {
 		if s.Follow = cmp.Or(s.Follow, &pb.Follow{}); !on.(bool) {
 			s.Follow = nil
@@ -111,15 +112,15 @@ func (f *jobFlags) endless() {
 	f.field("keep-late", "follow.keep_late", "set late records aside instead of dropping them")
 }
 
-func (f *jobFlags) sink() {
+func (f *Flags) sink() {
 	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/), or to standard output (-)")
 	f.field("overwrite", "sink.files.overwrite", "replace the output file, or everything in the output folder, once the result is complete")
 	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
 	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file per input file, named with {dir}, {name}, {stem} and {ext}")
-	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", commaList)
+	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", parseList)
 }
 
-func (f *jobFlags) cut() {
+func (f *Flags) batching() {
 	f.field("batches", "batch.batches", "split the input into this many batches")
 	f.field("partitions", "batch.partitions", "spread joins, groups and sorts over this many partitions (default: by size)")
 	f.field("batch-records", "batch.records", "put this many records in each batch")
@@ -128,32 +129,32 @@ func (f *jobFlags) cut() {
 	f.field("delay", "delay", "wait until input is this old before processing it, counted from the job's start")
 }
 
-func (f *jobFlags) limits() {
+func (f *Flags) limits() {
 	f.field("retries", "retries", "retry a failed batch this many times (default 3)")
 	f.field("timeout", "limits.batch_timeout", "stop a batch attempt that runs longer than this")
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records instead of failing (default 0)", maxBad)
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records instead of failing (default 0)", parseMaxBad)
 	f.field("max-concurrency", "limits.max_concurrency", "run at most this many batches at once")
 }
 
-// sharing adds the flags for sharing a cluster with other jobs.
-func (f *jobFlags) sharing() {
+// AddSharing adds the flags for sharing a cluster with other jobs.
+func (f *Flags) AddSharing() {
 	f.field("priority", "priority", "jobs with a higher priority run first; -1000 to 1000 (default 0)")
 	f.field("weight", "weight", "the job's share of slots among your jobs of the same priority (default 1)")
 	f.field("speculate", "speculate", "also start a slow batch on an idle worker and use the first result; =false turns this off")
 	f.field("label", "labels", "run only on workers that have this label (repeatable; all must match)")
 }
 
-func (f *jobFlags) command() {
+func (f *Flags) command() {
 	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format", "parquet").inStages(mapperStages)
 	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default lines)", "parquet").inStages(commandStages)
-	flag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", statuses).inStages(commandStages)
+	flag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", parseStatuses).inStages(commandStages)
 	f.field("shell", "stages[].command_options.shell", "run the command with /bin/sh -c, for pipes, redirection and variables").inStages(commandStages)
 	f.field("warm", "stages[].command_options.warm", "reuse one process for many batches; it must read and write Arrow").inStages(commandStages)
 	f.field("env", "stages[].command_options.env", "set an environment variable for the program (repeatable)").inStages(commandStages)
 }
 
-func (f *jobFlags) python() {
+func (f *Flags) python() {
 	f.field("python-batches", "stages[].python_options.batches", "call the function once per batch, with a pyarrow.Table").inStages(pythonStages)
 	f.text("python-interpreter", "stages[].python_options.interpreter", "program", "the Python to run (default: the active virtual environment, or python3)").inStages(pythonStages)
 }
@@ -167,19 +168,19 @@ func onlyStage(spec *pb.JobSpec) []*pb.Stage {
 func commandStages(spec *pb.JobSpec) []*pb.Stage { return stagesOf(spec, isCommand) }
 func pythonStages(spec *pb.JobSpec) []*pb.Stage  { return stagesOf(spec, isPython) }
 
-// mapperStages returns the programs that are not reducers.
+// mapperStages returns the stages that run a program, except reducers.
 func mapperStages(spec *pb.JobSpec) []*pb.Stage {
 	return stagesOf(spec, func(s *pb.Stage) bool { return isCommand(s) && !isReducer(s) })
 }
 
-// lastWriter returns the last program or Python function.
-func lastWriter(spec *pb.JobSpec) []*pb.Stage {
-	writers := stagesOf(spec, func(s *pb.Stage) bool { return isCommand(s) || isPython(s) })
-	return writers[max(len(writers)-1, 0):]
+// lastUserCode returns the last stage that runs a program or a Python function.
+func lastUserCode(spec *pb.JobSpec) []*pb.Stage {
+	stages := stagesOf(spec, func(s *pb.Stage) bool { return isCommand(s) || isPython(s) })
+	return stages[max(len(stages)-1, 0):]
 }
 
-// stagesOf returns the matching stages. Without a match it returns the first stage, so that the
-// job's check reports the misplaced option.
+// stagesOf returns the matching stages. Without a match it returns the first stage, so that
+// api.Check reports the misplaced option.
 func stagesOf(spec *pb.JobSpec, is func(*pb.Stage) bool) []*pb.Stage {
 	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool { return !is(s) })
 	if len(stages) == 0 {
@@ -191,23 +192,24 @@ func stagesOf(spec *pb.JobSpec, is func(*pb.Stage) bool) []*pb.Stage {
 func isCommand(s *pb.Stage) bool { return s.GetCommand() != "" }
 func isPython(s *pb.Stage) bool  { return s.GetPython() != "" }
 
-// These functions return a part of a job, and create it if it is missing.
-
-func source(spec *pb.JobSpec) *pb.Source {
+// EnsureSource returns the job's source, and creates it if it is missing.
+func EnsureSource(spec *pb.JobSpec) *pb.Source {
 	if spec.Source == nil {
 		spec.Source = &pb.Source{}
 	}
 	return spec.Source
 }
 
-func sink(spec *pb.JobSpec) *pb.Sink {
+// EnsureSink returns the job's sink, and creates it if it is missing.
+func EnsureSink(spec *pb.JobSpec) *pb.Sink {
 	if spec.Sink == nil {
 		spec.Sink = &pb.Sink{}
 	}
 	return spec.Sink
 }
 
-func batch(spec *pb.JobSpec) *pb.Batching {
+// EnsureBatching returns the job's batching options, and creates them if they are missing.
+func EnsureBatching(spec *pb.JobSpec) *pb.Batching {
 	if spec.Batch == nil {
 		spec.Batch = &pb.Batching{}
 	}

@@ -1,4 +1,4 @@
-package cli
+package jobflags
 
 import (
 	"strings"
@@ -7,8 +7,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Who typed flags is answered in flags, and who wrote a file in its fields.
-func TestFaultsAreToldAsTheJobWasTyped(t *testing.T) {
+// An error names the flags that the user typed, and the fields that came from a job file.
+func TestFaultsNameFlagsOrFields(t *testing.T) {
 	written := jobFile(t)
 	for _, test := range []struct{ args, want string }{
 		{"--command=cat --batches=3 --batch-records=5 a", "--batches and --batch-records are given: keep one"},
@@ -55,32 +55,31 @@ func TestFaultsAreToldAsTheJobWasTyped(t *testing.T) {
 		{written + " --format=json --csv-quote=x", "--csv-quote can't be used with --format json: leave one of them out"},
 		{written + " --single", "--single can't be used without sink.files.folder: name the folder that files go to"},
 	} {
-		if _, err := specOf(t, strings.Split(test.args, " ")...); err == nil || err.Error() != test.want {
+		if _, err := parse(strings.Split(test.args, " ")...); err == nil || err.Error() != test.want {
 			t.Errorf("%s:\n got %v\nwant %s", test.args, err, test.want)
 		}
 	}
 }
 
-// A worker does not know how the job was typed, and a query's own words are left
-// alone.
+// Field paths in a worker's message get their flags. Similar text in a query stays unchanged.
 func TestWorkersNameFieldsThatHaveFlags(t *testing.T) {
 	err := processor.Fatal("raise the job's source.max_record_bytes, or the job's limits.max_spool_bytes: SELECT batch.bytes FROM batch")
 	want := "raise --max-record (source.max_record_bytes), or the job's limits.max_spool_bytes: SELECT batch.bytes FROM batch"
-	if got := withFlags(err.Error()); got != want {
+	if got := WithFlagNames(err.Error()); got != want {
 		t.Errorf("%s, want %s", got, want)
 	}
 }
 
 func TestEveryJobFlagSetsAField(t *testing.T) {
 	taken := map[string]string{}
-	for _, known := range jobFields() {
-		if known.name == "mapper" || known.name == "reducer" {
-			continue // they make whole stages
+	for _, known := range Fields() {
+		if known.Flag == "mapper" || known.Flag == "reducer" {
+			continue // they create whole stages
 		}
-		fieldAt(known.field) // panics for a wrong path
-		if other := taken[known.field]; other != "" {
-			t.Errorf("--%s sets %q, and so does --%s", known.name, known.field, other)
+		fieldAt(known.Path) // panics for a wrong path
+		if other := taken[known.Path]; other != "" {
+			t.Errorf("--%s sets %q, and so does --%s", known.Flag, known.Path, other)
 		}
-		taken[known.field] = known.name
+		taken[known.Path] = known.Flag
 	}
 }

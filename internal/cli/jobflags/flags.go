@@ -1,4 +1,4 @@
-package cli
+package jobflags
 
 import (
 	"fmt"
@@ -13,42 +13,22 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/settings"
 )
 
-// jobFlags are the flags that describe a job. Only given flags are applied, so they override
-// their fields in a job file and leave the rest.
-type jobFlags struct {
+// Flags holds the job flags of one command. Only the flags on the command line are applied: they
+// override their fields in a job file, and the file's other fields stay.
+type Flags struct {
 	cmd *cobra.Command
 	all []*jobFlag
-	// filed means that the flags amend a job file.
-	filed bool
-	// file is the single file that --output names, or nil.
-	file *outputFile
-}
-
-// value is a flag's value: text that parse must accept.
-type value struct {
-	kind  string
-	text  string
-	parse func(string) error
-}
-
-func (v *value) String() string { return v.text }
-func (v *value) Type() string   { return v.kind }
-
-// Set is called by pflag.
-func (v *value) Set(s string) error {
-	if err := v.parse(s); err != nil {
-		return err
-	}
-	v.text = s
-	return nil
+	// fromFile is true if the job comes from a job file.
+	fromFile bool
 }
 
 // jobFlag is a flag that sets a field of a job.
 type jobFlag struct {
 	name string
-	// field is the field's path, with [] for the entries of a list. It may be empty.
+	// field is the path of the field, such as stages[].sql. It is empty if the flag sets several fields.
 	field  string
 	parsed any
 	apply  func(spec *pb.JobSpec, parsed any)
@@ -57,19 +37,20 @@ type jobFlag struct {
 // shorthands are the one-letter names of job flags.
 var shorthands = map[string]string{"format": "f", "output": "o"}
 
-// flag adds a flag that sets the field at a path to the result of parse. Kind names the value in
-// the help.
-func flag[T any](f *jobFlags, name, path, kind, usage string, parse func(string) (T, error)) *jobFlag {
+// flag adds a flag that sets the field at path to the result of parse. The help shows kind as the
+// placeholder for the value.
+func flag[T any](f *Flags, name, path, kind, usage string, parse func(string) (T, error)) *jobFlag {
 	added := &jobFlag{name: name, field: path, apply: func(spec *pb.JobSpec, v any) { setField(spec.ProtoReflect(), path, v) }}
 	f.all = append(f.all, added)
-	f.cmd.Flags().VarP(&value{kind: kind, parse: func(s string) (err error) {
+	f.cmd.Flags().VarP(settings.Func(kind, func(s string) (err error) {
 		added.parsed, err = parse(s)
 		return err
-	}}, name, shorthands[name], usage)
+	}), name, shorthands[name], usage)
 	return added
 }
 
-// inStages makes a flag with a path under stages[] set its field in the picked stages.
+// inStages makes the flag set its field in each stage that pick returns. The flag's path must
+// start with stages[].
 func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
 	flag.apply = func(spec *pb.JobSpec, v any) {
 		for _, stage := range pick(spec) {
@@ -78,7 +59,7 @@ func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
 	}
 }
 
-// setField sets the field at a path, and creates the messages on the way. A map keeps its other
+// setField sets the field at a path, and creates missing parent messages. A map keeps its other
 // entries, and a list is replaced.
 func setField(m protoreflect.Message, path string, v any) {
 	name, rest, nested := strings.Cut(path, ".")
@@ -105,15 +86,15 @@ func fieldAt(path string) (field protoreflect.FieldDescriptor) {
 	message := (&pb.JobSpec{}).ProtoReflect().Descriptor()
 	for name := range strings.SplitSeq(strings.ReplaceAll(path, "[]", ""), ".") {
 		if field = message.Fields().ByName(protoreflect.Name(name)); field == nil {
-			panic("cli: a job has no field " + path)
+			panic("jobflags: a job has no field " + path)
 		}
 		message = field.Message()
 	}
 	return field
 }
 
-// field adds a flag whose syntax follows from the type of its field.
-func (f *jobFlags) field(name, path, usage string) *jobFlag {
+// field adds a flag whose parser is chosen by the type of its field.
+func (f *Flags) field(name, path, usage string) *jobFlag {
 	field := fieldAt(path)
 	switch kind := field.Kind(); {
 	case field.IsMap():
@@ -123,27 +104,27 @@ func (f *jobFlags) field(name, path, usage string) *jobFlag {
 	case kind == protoreflect.EnumKind:
 		return f.enum(name, path, usage)
 	case kind == protoreflect.Uint32Kind:
-		return flag(f, name, path, "N", usage, unsigned[uint32])
+		return flag(f, name, path, "N", usage, parseUnsigned[uint32])
 	case kind == protoreflect.Uint64Kind:
-		return flag(f, name, path, "N", usage, unsigned[uint64])
+		return flag(f, name, path, "N", usage, parseUnsigned[uint64])
 	case kind == protoreflect.Int32Kind:
-		return flag(f, name, path, "N", usage, wholeNumber)
+		return flag(f, name, path, "N", usage, parseInt32)
 	case kind == protoreflect.DoubleKind:
-		return flag(f, name, path, "number", usage, fraction)
+		return flag(f, name, path, "number", usage, parseFloat)
 	case kind == protoreflect.Int64Kind && strings.HasSuffix(path, "bytes"):
 		return flag(f, name, path, "size", usage, api.ParseBytes)
 	case kind == protoreflect.MessageKind && field.Message().Name() == "Duration":
-		return flag(f, name, path, "time", usage, durationMessage)
+		return flag(f, name, path, "time", usage, parseDuration)
 	}
-	panic("cli: the flag for " + path + " needs a parser")
+	panic("jobflags: the flag for " + path + " needs a parser")
 }
 
-func (f *jobFlags) text(name, path, kind, usage string) *jobFlag {
+func (f *Flags) text(name, path, kind, usage string) *jobFlag {
 	return flag(f, name, path, kind, usage, func(s string) (string, error) { return s, nil })
 }
 
 // boolean adds a flag that needs no value, but may have one: --csv-header=false.
-func (f *jobFlags) boolean(name, path, usage string) *jobFlag {
+func (f *Flags) boolean(name, path, usage string) *jobFlag {
 	added := flag(f, name, path, "bool", usage, func(s string) (bool, error) {
 		v, err := strconv.ParseBool(s)
 		if err != nil {
@@ -155,23 +136,25 @@ func (f *jobFlags) boolean(name, path, usage string) *jobFlag {
 	return added
 }
 
-// enum adds a flag that takes the short names of an enum's values, except the names in but.
-func (f *jobFlags) enum(name, path, usage string, but ...string) *jobFlag {
+// enum adds a flag that takes the short names of an enum's values, except the excluded names.
+func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
 	enum := fieldAt(path).Enum()
-	names := slices.DeleteFunc(api.ShortNames(enum), func(name string) bool { return slices.Contains(but, name) })
+	names := slices.DeleteFunc(api.ShortNames(enum), func(name string) bool { return slices.Contains(excluded, name) })
 	added := flag(f, name, path, "name", usage+": "+strings.Join(names, ", "), func(s string) (protoreflect.EnumNumber, error) {
 		number, ok := api.ParseEnum(enum, s)
-		if !ok || slices.Contains(but, s) {
+		if !ok || slices.Contains(excluded, s) {
 			return 0, fmt.Errorf("%q is not one of %s", s, strings.Join(names, ", "))
 		}
 		return number, nil
 	})
-	complete(f.cmd, name, names...)
+	if err := f.cmd.RegisterFlagCompletionFunc(name, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp)); err != nil {
+		panic(err) // the flag was just added
+	}
 	return added
 }
 
 // pairs adds a flag that is given as NAME=VALUE, any number of times.
-func (f *jobFlags) pairs(name, path, usage string) *jobFlag {
+func (f *Flags) pairs(name, path, usage string) *jobFlag {
 	all := map[string]string{}
 	return flag(f, name, path, "NAME=VALUE", usage, func(s string) (map[string]string, error) {
 		key, v, ok := strings.Cut(s, "=")
@@ -186,8 +169,8 @@ func (f *jobFlags) pairs(name, path, usage string) *jobFlag {
 	})
 }
 
-// statuses reads "0,1".
-func statuses(s string) ([]any, error) {
+// parseStatuses parses a list of exit statuses, such as "0,1".
+func parseStatuses(s string) ([]any, error) {
 	var all []any
 	for part := range strings.SplitSeq(s, ",") {
 		n, err := strconv.ParseUint(strings.TrimSpace(part), 10, 8)
@@ -200,7 +183,7 @@ func statuses(s string) ([]any, error) {
 }
 
 // list adds a flag that may be given any number of times.
-func (f *jobFlags) list(name, path, kind, usage string) {
+func (f *Flags) list(name, path, kind, usage string) {
 	var all []any
 	flag(f, name, path, kind, usage, func(s string) ([]any, error) {
 		all = append(all, s)
@@ -211,7 +194,7 @@ func (f *jobFlags) list(name, path, kind, usage string) {
 // byteEscape matches the escapes for bytes that are hard to type in a shell.
 var byteEscape = regexp.MustCompile(`\\t|\\x[[:xdigit:]]{2}`)
 
-// unescape replaces \t, \x01 and the like, and the word tab. Other backslashes stay.
+// unescape turns the escapes \t and \xNN, and the word "tab", into bytes. Other backslashes stay.
 func unescape(s string) string {
 	if s == "tab" {
 		return "\t"
@@ -222,41 +205,41 @@ func unescape(s string) string {
 	})
 }
 
-// oneByte reads a byte of a CSV dialect, which may be empty.
-func oneByte(s string) (string, error) {
+// parseByte parses a one-byte CSV option, such as the quote. The empty string is allowed.
+func parseByte(s string) (string, error) {
 	if b := unescape(s); len(b) <= 1 {
 		return b, nil
 	}
 	return "", fmt.Errorf(`%q is not one byte (\t is a tab)`, s)
 }
 
-// delimiter reads a CSV delimiter.
-func delimiter(s string) (string, error) {
+// parseDelimiter parses a CSV delimiter.
+func parseDelimiter(s string) (string, error) {
 	if s == "whitespace" {
 		return api.WhitespaceDelimiter, nil
 	}
 	return unescape(s), nil
 }
 
-// commaList reads "a, b".
-func commaList(s string) (all []any, _ error) {
+// parseList parses a comma-separated list, such as "a, b".
+func parseList(s string) (all []any, _ error) {
 	for part := range strings.SplitSeq(s, ",") {
 		all = append(all, strings.TrimSpace(part))
 	}
 	return all, nil
 }
 
-func maxBad(s string) (string, error) {
+func parseMaxBad(s string) (string, error) {
 	_, err := api.ParseMaxBad(s)
 	return s, err
 }
 
-func durationMessage(s string) (protoreflect.Message, error) {
+func parseDuration(s string) (protoreflect.Message, error) {
 	d, err := api.ParseDuration(s)
 	return durationpb.New(d).ProtoReflect(), err
 }
 
-func unsigned[T uint32 | uint64](s string) (T, error) {
+func parseUnsigned[T uint32 | uint64](s string) (T, error) {
 	n, err := strconv.ParseUint(s, 10, 64)
 	if err != nil || uint64(T(n)) != n {
 		return 0, fmt.Errorf("%q is not a whole number, 0 or more", s)
@@ -264,8 +247,7 @@ func unsigned[T uint32 | uint64](s string) (T, error) {
 	return T(n), nil
 }
 
-// wholeNumber reads a number that may be below 0.
-func wholeNumber(s string) (int32, error) {
+func parseInt32(s string) (int32, error) {
 	n, err := strconv.ParseInt(s, 10, 32)
 	if err != nil {
 		return 0, fmt.Errorf("%q is not a whole number", s)
@@ -273,7 +255,7 @@ func wholeNumber(s string) (int32, error) {
 	return int32(n), nil
 }
 
-func fraction(s string) (float64, error) {
+func parseFloat(s string) (float64, error) {
 	n, err := strconv.ParseFloat(s, 64)
 	if err != nil {
 		return 0, fmt.Errorf("%q is not a number", s)

@@ -1,4 +1,4 @@
-package cli
+package jobflags
 
 import (
 	"fmt"
@@ -9,9 +9,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// tableOptions adds --table-option, which gives one table any of the input's format flags.
-func (f *jobFlags) tableOptions() {
-	tables := map[string]*jobFlags{}
+// tableOptions adds --table-option, which applies a format flag such as --csv-header to one table.
+func (f *Flags) tableOptions() {
+	tables := map[string]*Flags{}
 	parse := func(s string) (bool, error) {
 		name, option, value, ok := splitTableOption(s)
 		if !ok {
@@ -29,15 +29,15 @@ func (f *jobFlags) tableOptions() {
 		}
 		for table, flags := range tables {
 			own := &pb.JobSpec{Source: spec.TableOptions[table]}
-			flags.spec(own)
+			flags.apply(own)
 			spec.TableOptions[table] = own.GetSource()
 		}
 	}
 }
 
 // formatFlags returns a new set of the flags that say how to read files.
-func formatFlags() *jobFlags {
-	f := &jobFlags{cmd: &cobra.Command{}}
+func formatFlags() *Flags {
+	f := &Flags{cmd: &cobra.Command{}}
 	f.source()
 	return f
 }

@@ -1,4 +1,4 @@
-package cli
+package jobflags
 
 import (
 	"context"
@@ -12,18 +12,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// zoneFolder is what comes before a time zone's name in the path of its file.
-const zoneFolder = "/zoneinfo/"
+// zoneInfoFolder precedes the time zone's name in a path such as /usr/share/zoneinfo/Europe/Vienna.
+const zoneInfoFolder = "/zoneinfo/"
 
-// localZone is the name of the time zone here, as TZ or the system has it; UTC where
-// neither gives a name that is known everywhere.
-func localZone() string {
+// localTimeZone returns the IANA name of this machine's time zone, from TZ or /etc/localtime. It
+// returns UTC if it finds no such name.
+func localTimeZone() string {
 	name, set := os.LookupEnv("TZ")
 	name = strings.TrimPrefix(name, ":")
 	if !set {
 		name, _ = filepath.EvalSymlinks("/etc/localtime")
 	}
-	if _, below, found := strings.Cut(name, zoneFolder); found {
+	if _, below, found := strings.Cut(name, zoneInfoFolder); found {
 		name = below
 	}
 	if _, err := time.LoadLocation(name); err != nil || name == "" || name == "Local" || filepath.IsAbs(name) {
@@ -32,9 +32,9 @@ func localZone() string {
 	return name
 }
 
-// checkZone returns a fault if neither the system nor DuckDB knows a job's time zone. A build without
-// SQL accepts every name. The file is empty unless the fault should name it.
-func checkZone(name, file string) api.Faults {
+// CheckTimeZone returns a fault if neither the system nor DuckDB knows a job's time zone. A build without
+// SQL accepts every name. The fault names file as its location, unless file is empty.
+func CheckTimeZone(name, file string) api.Faults {
 	if _, err := time.LoadLocation(name); err == nil { // this is faster than opening DuckDB
 		return nil
 	}

@@ -1,6 +1,7 @@
-package cli
+package jobflags
 
 import (
+	"fmt"
 	"io"
 	"os"
 
@@ -8,24 +9,25 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// takeModules puts the text of modules into the job: workers may not see the files.
-func takeModules(spec *pb.JobSpec) error {
+// embedModules copies the source code of each Python stage into the job, because workers may not
+// have the file.
+func embedModules(spec *pb.JobSpec) error {
 	for _, stage := range api.Stages(spec) {
 		path, _, ok := api.SplitPython(stage.GetPython())
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
-			continue // a fault that the check of the job tells, or no file
+			continue // api.Check reports a malformed name, and an inline module needs no file
 		}
 		text, err := readModule(path)
 		if err != nil {
-			return usage("the Python function %s: %w", stage.GetPython(), err)
+			return fmt.Errorf("the Python function %s: %w", stage.GetPython(), err)
 		}
 		setField(stage.ProtoReflect(), "python_options.module", text)
 	}
 	return nil
 }
 
-// readModule reads a module, and a little of what is too long for one: the check
-// of the job says so.
+// readModule reads a Python file. It stops one byte after the size limit, so that api.Check can
+// report a file that is too large.
 func readModule(path string) (string, error) {
 	file, err := os.Open(path)
 	if err != nil {

@@ -1,0 +1,121 @@
+// Package jobflags turns a command line into a job. It decides which flag sets which field of the
+// JobSpec, how flags and arguments override a job file, and how errors name those flags. It doesn't
+// run the job or write its result.
+package jobflags
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Job is the job that a command line describes.
+type Job struct {
+	// Spec has passed api.Check.
+	Spec *pb.JobSpec
+	// OutputFile is the file of -o out.parquet, which the client writes. It is empty if the result
+	// goes to a folder or to standard output.
+	OutputFile string
+	// Overwrite allows the client to replace OutputFile.
+	Overwrite bool
+	// Warning describes a likely mistake in the command line, or is empty.
+	Warning string
+}
+
+// Parse builds the job from the parsed flags and the command's arguments: an optional job file, and
+// then the input paths. Every error is a usage error. An invalid job returns api.Faults.
+func (f *Flags) Parse(args []string) (*Job, error) {
+	if f.countGiven(Processors...) > max(f.countGiven("mapper", "reducer"), 1) {
+		return nil, errors.New("use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file")
+	}
+	spec := &pb.JobSpec{}
+	if !f.anyGiven(Processors...) && len(args) > 0 && IsJobFile(args[0]) {
+		var err error
+		if spec, err = ReadFile(args[0]); err != nil {
+			return nil, err
+		}
+		f.fromFile, args = true, args[1:]
+	}
+	if len(args) > 0 {
+		s := EnsureSource(spec) // the job file's format options stay
+		s.Files, s.Stdin, s.Records, s.Range = args, false, nil, nil
+	}
+	f.apply(spec)
+	job := &Job{Spec: spec, Warning: f.jobFileAsInput(args)}
+	if err := f.resolveOutput(job); err != nil {
+		return nil, err
+	}
+	if err := f.checkComplete(spec); err != nil {
+		return nil, err
+	}
+	if err := embedModules(spec); err != nil {
+		return nil, err
+	}
+	if spec.GetTimeZone() == "" {
+		spec.TimeZone = localTimeZone()
+	}
+	if faults := append(api.Check(spec), CheckTimeZone(spec.GetTimeZone(), "")...); len(faults) > 0 {
+		return nil, f.translate(faults)
+	}
+	return job, nil
+}
+
+// jobFileAsInput returns a warning if the only input is a valid job file. That happens with
+// `run job.yaml --sql …`, where the user probably wanted to replace the file's query.
+func (f *Flags) jobFileAsInput(inputs []string) string {
+	if f.fromFile || len(inputs) != 1 || !IsJobFile(inputs[0]) {
+		return ""
+	}
+	// The YAML parser needs minutes to describe a syntax error in a long line of JSON data.
+	const usualJobBytes = 8 << 10
+	if info, err := os.Stat(inputs[0]); err != nil || !info.Mode().IsRegular() || info.Size() > usualJobBytes {
+		return ""
+	}
+	if _, err := ReadFile(inputs[0]); err != nil {
+		return ""
+	}
+	return "the job file " + inputs[0] + " is read as input: to run it as a job, remove --sql, --command, --python or --function"
+}
+
+// checkComplete returns an error with advice if the job has no stages or no input.
+func (f *Flags) checkComplete(spec *pb.JobSpec) error {
+	switch {
+	case len(spec.GetStages()) == 0:
+		return fmt.Errorf("nothing to do: give a job file, or one of --sql, --command, --python and --function\nSee: %s --help", f.cmd.CommandPath())
+	case !api.LacksInput(spec):
+		return nil
+	case spec.GetFollow() == nil && spec.GetStages()[0].GetSql() != "":
+		return errors.New(noInputHint(spec.GetStages()[0].GetSql()))
+	}
+	return errors.New("no input: name files, folders or patterns, or - for standard input")
+}
+
+// IsJobFile reports whether path has the extension of a job file.
+func IsJobFile(path string) bool {
+	return slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(filepath.Ext(path)))
+}
+
+// ReadFile reads and checks a job file. The path "-" means standard input.
+func ReadFile(path string) (*pb.JobSpec, error) {
+	file, name := os.Stdin, "stdin"
+	if path != "-" {
+		opened, err := os.Open(path)
+		if err != nil {
+			return nil, fmt.Errorf("job file: %w", err)
+		}
+		defer opened.Close()
+		file, name = opened, path
+	}
+	data, err := io.ReadAll(io.LimitReader(file, api.MaxJobFileBytes+1))
+	if err != nil {
+		return nil, fmt.Errorf("job file: %w", err)
+	}
+	return api.ParseJob(data, name)
+}

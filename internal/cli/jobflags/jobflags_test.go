@@ -1,0 +1,205 @@
+package jobflags
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/encoding/prototext"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+)
+
+// parse returns the job that a command line describes.
+func parse(args ...string) (*Job, error) {
+	cmd := &cobra.Command{Use: "run"}
+	flags := Add(cmd)
+	if err := cmd.ParseFlags(args); err != nil {
+		return nil, err
+	}
+	return flags.Parse(cmd.Flags().Args())
+}
+
+// jobFile writes a job file for flags to override, and returns its path.
+func jobFile(t *testing.T) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "job.yaml")
+	const text = `
+name: from the file
+source: {files: [a.csv], format: csv}
+stages:
+  - name: first
+    sql: SELECT * FROM input
+  - command: cat
+    command_options: {env: {A: "1"}}
+  - command: wc -l
+batch: {records: 10, files: 3}
+retries: 5
+`
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+const (
+	query   = "source: {files: [a.csv]}\nstages: [{sql: SELECT 1 FROM input}]\n"
+	program = "source: {files: [a.csv]}\nstages: [{command: wc -w, command_options: {%}}]\n"
+	fullJob = `
+source: {files: [a.csv], format: csv%source}
+name: %name
+stages:
+  - {name: first, sql: SELECT * FROM input}
+  - {command: cat, command_options: {env: {A: "1"%env}%options}}
+  - {command: wc -l%last}
+batch: {%batch, files: 3}
+retries: %retries
+`
+)
+
+// file returns the job of jobFile as YAML, with the given placeholders of fullJob replaced.
+func file(replace ...string) string {
+	text := strings.NewReplacer(replace...).Replace(fullJob)
+	return strings.NewReplacer("%source", "", "%name", "from the file", "%env", "", "%options", "", "%last", "",
+		"%batch", "records: 10", "%retries", "5").Replace(text)
+}
+
+// Each command line must produce the same job as the job file next to it.
+func TestFlagsMeanJobs(t *testing.T) {
+	sql := []string{"--sql", "SELECT 1 FROM input", "a.csv"}
+	command := []string{"--command", "wc -w", "a.csv"}
+	job := []string{jobFile(t)}
+	for _, test := range []struct {
+		args []string
+		more string
+		want string
+	}{
+		{sql, "", query},
+		{sql, "--format csv --compression zstd", strings.Replace(query, "]}", "], format: csv, compression: zstd}", 1)},
+		{sql, `--csv-delimiter \t --csv-quote= --csv-escape \ --csv-header`,
+			strings.Replace(query, "]}", `], csv: {delimiter: "\t", quote: "", escape: "\\", header: true}}`, 1)},
+		{sql, `--csv-delimiter || --csv-null NA --csv-null \N --csv-null-padding --csv-decimal , --csv-thousands .`,
+			strings.Replace(query, "]}", `], csv: {delimiter: "||", nulls: [NA, '\N'], null_padding: true, decimal: ",", thousands: "."}}`, 1)},
+		{sql, `--csv-delimiter \x01|\t --csv-quote \x02`, strings.Replace(query, "]}", `], csv: {delimiter: "\x01|\t", quote: "\x02"}}`, 1)},
+		{sql, `--csv-delimiter whitespace`, strings.Replace(query, "]}", `], csv: {delimiter: '\s+'}}`, 1)},
+		{sql, `--csv-delimiter \s+ --csv-escape \`, strings.Replace(query, "]}", `], csv: {delimiter: '\s+', escape: '\'}}`, 1)},
+		{sql, `--csv-delimiter , --csv-decimal ,`, strings.Replace(query, "]}", `], csv: {delimiter: ",", decimal: ","}}`, 1)},
+		{sql, `--record-start ^\d`, strings.Replace(query, "]}", `], record_start: '^\d'}`, 1)},
+		{sql, "--csv-header=false --union-by-name", strings.Replace(query, "]}", "], csv: {header: false}, union_by_name: true}", 1)},
+		{sql, "--max-record 1MiB", strings.Replace(query, "]}", "], max_record_bytes: 1MiB}", 1)},
+		{sql, "--output out --overwrite --single", query + "sink: {files: {folder: out, overwrite: true, single: true}}"},
+		{sql, "--batches 10", query + "batch: {batches: 10}"},
+		{sql, "--batch-records 1000 --batch-files 2", query + "batch: {records: 1000, files: 2}"},
+		{sql, "--batch-bytes 16MiB", query + "batch: {bytes: 16MiB}"},
+		{sql, "--delay 1m30s", query + "delay: 1m30s"},
+		{sql, "--retries 0 --timeout 5s --deadline 1d", query + "retries: 0\nlimits: {batch_timeout: 5s, deadline: 1d}"},
+		{sql, "--max-bad 7 --max-concurrency 1", query + "limits: {max_bad: 7, max_concurrency: 1}"},
+		{sql, "--name n", query + "name: n"},
+		{[]string{"--function", "words", "-", "b"}, "", "source: {files: ['-', b]}\nstages: [{function: words}]"},
+		{command, "--ok-exit 0,1 --shell", strings.Replace(program, "%", "ok_exit: [0, 1], shell: true", 1)},
+		{command, "--command-format json --command-output lines", strings.Replace(program, "%", "input_format: json, output_format: lines", 1)},
+		{command, "--warm --env A=1 --env B=x=y", strings.Replace(program, "%", `warm: true, env: {A: "1", B: x=y}`, 1)},
+		{job, "", file()},
+		{job, "--batches 4", file("%batch", "batches: 4")},
+		{job, "--retries 1 --name n", file("%retries", "1", "%name", "n")},
+		{job, "--csv-header", file("%source", ", csv: {header: true}")},
+		{job, "--env B=2 --shell", file("%env", `, B: "2"`, "%options", ", shell: true", "%last", `, command_options: {env: {B: "2"}, shell: true}`)},
+		{job, "b.csv", strings.Replace(file(), "a.csv", "b.csv", 1)},
+	} {
+		name := strings.Join(append(test.args[:len(test.args):len(test.args)], test.more), " ")
+		got, err := parse(append(test.args[:len(test.args):len(test.args)], strings.Fields(test.more)...)...)
+		if err != nil {
+			t.Errorf("%s: %v", name, err)
+			continue
+		}
+		want, err := api.ParseJob([]byte(test.want), "want")
+		if err != nil {
+			t.Fatalf("%s: %v", name, err)
+		}
+		want.TimeZone = localTimeZone()
+		if !proto.Equal(got.Spec, want) {
+			t.Errorf("%s:\n got %s\nwant %s", name, prototext.Format(got.Spec), prototext.Format(want))
+		}
+	}
+}
+
+func TestWrongFlags(t *testing.T) {
+	for args, want := range map[string]string{
+		"":                                  "nothing to do",
+		"a.csv":                             "nothing to do",
+		"--sql x":                           "no input",
+		"nowhere.yaml":                      "nowhere.yaml",
+		"--sql x --delay 5x a":              "5s, 1m30s",
+		"--sql x --delay 5 a":               "5s, 1m30s",
+		"--sql x --batch-bytes many a":      "64MiB",
+		"--sql x --batches -1 a":            "whole number",
+		"--sql x --batch-files 1e3 a":       "whole number",
+		"--sql x --retries 99999999999":     "whole number",
+		"--sql x --format CSV a":            "one of lines, csv",
+		"--sql x --csv-quote ;; a":          "one byte",
+		"--sql x --csv-header=maybe a":      "true nor false",
+		"--command x --ok-exit 0,256 a":     "256",
+		"--command x --ok-exit 0, a":        "exit status",
+		"--command x --env A a":             "NAME=VALUE",
+		"--sql x --table u=a --table u=b a": "u is given twice",
+		"--no-such-flag":                    "no-such-flag",
+	} {
+		_, err := parse(strings.Fields(args)...)
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v, want %q", args, err, want)
+		}
+	}
+}
+
+func TestQueriesWithoutAnInputSayWhatToWrite(t *testing.T) {
+	for query, want := range map[string]string{
+		"FROM read_csv('x.csv', header=true)": "read_csv takes only one path",
+		"FROM read_text('x.txt')":             "can't call read_text",
+		"FROM 'job:k3x9a-7'":                  "--table NAME=job:k3x9a-7",
+		"FROM input":                          "no input: name files",
+	} {
+		if got := noInputHint(query); !strings.Contains(got, want) {
+			t.Errorf("%s: %s", query, got)
+		}
+	}
+}
+
+func TestLocalImports(t *testing.T) {
+	folder := t.TempDir()
+	for name, text := range map[string]string{
+		"main.py":              "import os, first as f, second.part\nfrom json import dumps\nif True:\n\tfrom third import (\n\t\tone)\n# import unused\n",
+		"first.py":             "import main, fourth\n",
+		"second/__init__.py":   "",
+		"second/part.py":       "from fifth import x",
+		"second/words.txt":     "data",
+		"second/__pycache__/x": "no source",
+		"third.py":             "",
+		"fourth.py":            "import first",
+		"fifth.py":             "",
+		"unused.py":            "",
+		"script.sh":            "import first",
+	} {
+		path := filepath.Join(folder, name)
+		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	var got []string
+	for _, path := range LocalImports(filepath.Join(folder, "main.py")) {
+		got = append(got, strings.TrimPrefix(path, folder+"/"))
+	}
+	slices.Sort(got)
+	if want := "fifth.py first.py fourth.py second/__init__.py second/part.py second/words.txt third.py"; strings.Join(got, " ") != want {
+		t.Errorf("got %q", got)
+	}
+	if got := LocalImports(filepath.Join(folder, "script.sh")); got != nil {
+		t.Errorf("a shell script imports %q", got)
+	}
+}

@@ -1,0 +1,108 @@
+package jobflags
+
+import (
+	"cmp"
+	"regexp"
+	"strings"
+	"sync"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+)
+
+// Errors from api.Check and from workers name job fields by their paths, such as source.format.
+// This file translates those paths into the flags that the user typed.
+
+// Field pairs a flag with the job field that it sets.
+type Field struct {
+	// Flag is the flag's name, without dashes in front.
+	Flag string
+	// Path is the path of the field, such as stages[].sql. It is empty if the flag sets several fields.
+	Path string
+}
+
+// Fields returns every job flag with its field.
+var Fields = sync.OnceValue(func() []Field {
+	f := Add(&cobra.Command{})
+	f.AddSharing()
+	fields := []Field{{"output-format", "sink.format"}} // the command adds this flag and sets its field
+	for _, flag := range f.all {
+		fields = append(fields, Field{flag.name, flag.field})
+	}
+	return fields
+})
+
+// workerFieldPrefix precedes a field's path in a worker's message.
+const workerFieldPrefix = "the job's "
+
+var (
+	// fieldPath matches the path of a nested field, such as stages[0].sql.
+	fieldPath = regexp.MustCompile(`\b[a-z_]+(\[\d*\])?(\.[a-z_]+(\[\d*\])?)+`)
+	// workerField matches a path in a worker's message. It requires the prefix, because the message
+	// may quote a query, in which table.column looks like a path.
+	workerField = regexp.MustCompile(`\b` + workerFieldPrefix + fieldPath.String())
+	// listIndex matches an index in a path, such as [0].
+	listIndex = regexp.MustCompile(`\[\d*\]`)
+)
+
+// translate returns the faults with each field path replaced by its displayName.
+func (f *Flags) translate(faults api.Faults) api.Faults {
+	translated := make(api.Faults, len(faults))
+	for i, fault := range faults {
+		fault.Path = f.displayName(fault.Path)
+		fault.Problem = fieldPath.ReplaceAllStringFunc(fault.Problem, f.displayName)
+		fault.Meant = fieldPath.ReplaceAllStringFunc(fault.Meant, f.displayName)
+		translated[i] = fault
+	}
+	return translated
+}
+
+// displayName returns the name of a field for an error message. It prefers the given flags that set
+// the field, then the given flags that set its parent or its children. If the user gave none of
+// these, it returns the path for a job file, and the field's flag otherwise.
+func (f *Flags) displayName(path string) string {
+	if strings.HasPrefix(path, "source.files[") {
+		return "a path"
+	}
+	var exact, related []string
+	fallback, field := path, listIndex.ReplaceAllString(path, "")
+	for _, known := range Fields() {
+		flagField := strings.ReplaceAll(known.Path, "[]", "")
+		mapKey, setsField := cutPath(field, flagField)
+		_, setsChild := cutPath(flagField, field)
+		flag := "--" + known.Flag + strings.ReplaceAll(mapKey, ".", " ")
+		switch given := f.anyGiven(known.Flag); {
+		case given && field == flagField:
+			exact = append(exact, flag)
+		case given && (setsField || setsChild):
+			related = append(related, flag)
+		case setsField && !f.fromFile:
+			fallback = flag
+		}
+	}
+	return cmp.Or(strings.Join(exact, " and "), strings.Join(related, " and "), fallback)
+}
+
+// cutPath reports whether path is parent or one of its descendants, and returns the rest of path.
+func cutPath(path, parent string) (string, bool) {
+	rest, ok := strings.CutPrefix(path, parent)
+	if !ok || rest != "" && rest[0] != '.' {
+		return "", false
+	}
+	return rest, true
+}
+
+// WithFlagNames adds flag names to a worker's message: "the job's source.format" becomes
+// "--format (source.format)". The path stays, because the job may come from a job file.
+func WithFlagNames(text string) string {
+	return workerField.ReplaceAllStringFunc(text, func(match string) string {
+		path := strings.TrimPrefix(match, workerFieldPrefix)
+		for _, known := range Fields() {
+			if known.Path == path {
+				return "--" + known.Flag + " (" + path + ")"
+			}
+		}
+		return match
+	})
+}

@@ -1,0 +1,54 @@
+package jobflags
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// Stdout is the value of --output that means standard output.
+const Stdout = "-"
+
+// UnsupportedCompressions lists the extensions of compressed files that Millrace can't write.
+var UnsupportedCompressions = []string{".bz2", ".xz", ".lz4", ".zip"}
+
+// isFileName reports whether a value of --output names a file and not a folder.
+func isFileName(path string) bool {
+	if strings.HasSuffix(path, "/") || strings.Contains(path, "://") {
+		return false
+	}
+	if info, err := os.Stat(path); err == nil && info.IsDir() {
+		return false
+	}
+	_, uncompressed := api.CompressionOf(path)
+	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED ||
+		slices.Contains(UnsupportedCompressions, filepath.Ext(path))
+}
+
+// resolveOutput handles an --output that names a single file or standard output. The client writes
+// these and the workers don't, so the job loses its output folder.
+func (f *Flags) resolveOutput(job *Job) error {
+	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
+	switch path := to.GetFolder(); {
+	case !f.anyGiven("output") || path != Stdout && !isFileName(path):
+	case f.anyGiven("output-name"):
+		return errors.New("--output-name writes many files, so --output must be a folder, such as out/")
+	case len(to.GetPartitionBy()) > 0:
+		return errors.New("--partition-by writes many files, so --output must be a folder, such as out/")
+	case path == Stdout:
+		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat()}
+	case spec.GetFollow() != nil:
+		return fmt.Errorf("a stream never ends, so it can't finish the file %s: use a folder (-o out/), or redirect standard output", path)
+	default:
+		job.OutputFile, job.Overwrite = path, f.anyGiven("overwrite") && to.GetOverwrite()
+		spec.Sink = nil
+	}
+	return nil
+}

@@ -12,18 +12,18 @@ import (
 
 // The life of an object in the store. Objects are created once and never changed.
 //
-//	object                    created by              deleted
-//	jobs/N/0-S/… output       a worker, or pack       when its last reader is done, or the job ends
-//	  of the last stage       a worker, or pack       when the job is forgotten; with --keep 0, once read
-//	  of a stream             a worker, or pack       when the next checkpoint is durable
-//	jobs/N/0-1000/… letters   a worker, or pack       when they are dropped, or the job is forgotten
-//	jobs/N/upload/…           UploadFile              when the job ends and keeps nothing, or is forgotten
-//	jobs/N/overflow-…         writeOverflow           when the job is forgotten
-//	jobs/N/0-S/overflow-…     writeOverflow           with the stage's folder, or when the job is forgotten
-//	jobs/N/files/…            a planning worker       when the job is forgotten
-//	jobs/N/log/…              a worker                when the job is forgotten
-//	log/…                     the leader's log        by log's sweep, two snapshots later
-//	probe/…                   createProbe             by createProbe, at the next start
+//	object                        created by              deleted
+//	jobs/N/stage-S/… output       a worker, or pack       when its last reader is done, or the job ends
+//	  of the last stage           a worker, or pack       when the job is forgotten; with --keep 0, once read
+//	  of a stream                 a worker, or pack       when the next checkpoint is durable
+//	jobs/N/stage-1000/… letters   a worker, or pack       when they are dropped, or the job is forgotten
+//	jobs/N/upload/…               UploadFile              when the job ends and keeps nothing, or is forgotten
+//	jobs/N/overflow-…             writeOverflow           when the job is forgotten
+//	jobs/N/stage-S/overflow-…     writeOverflow           with the stage's folder, or when the job is forgotten
+//	jobs/N/files/…                a planning worker       when the job is forgotten
+//	jobs/N/log/…                  a worker                when the job is forgotten
+//	log/…                         the leader's log        by log's sweep, two snapshots later
+//	probe/…                       createProbe             by createProbe, at the next start
 //
 // A job that can be retried keeps its outputs until it is forgotten (state.Job.Keeps).
 //

@@ -86,10 +86,8 @@ func (h *hostile) batchRange() *pb.Range {
 	case 0:
 		r.From, r.To = h.edgeValue(), h.edgeValue()
 	case 1:
-		r.Epoch = uint32(h.edgeValue())
-	case 2:
 		r.Stage = uint32(h.edgeValue())
-	case 3:
+	case 2:
 		r.Job = uint64(h.edgeValue())
 	}
 	return r

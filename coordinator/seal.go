@@ -55,7 +55,7 @@ func (s sealer) sum(key []byte, lease leaseRef) []byte {
 	text := make([]byte, 0, 256)
 	for _, n := range []uint64{
 		f.GetLog(), f.GetTerm(), f.GetLease(), f.GetBasis(), uint64(lease.GetKind()),
-		r.GetJob(), uint64(r.GetEpoch()), uint64(r.GetStage()), uint64(r.GetFrom()), uint64(r.GetTo()),
+		r.GetJob(), uint64(r.GetStage()), uint64(r.GetFrom()), uint64(r.GetTo()),
 		uint64(len(s.certificate)),
 	} {
 		text = binary.BigEndian.AppendUint64(text, n)

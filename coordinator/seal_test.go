@@ -35,7 +35,7 @@ func TestTheSealCoversEveryField(t *testing.T) {
 	lease := s.seal(&pb.Lease{Fence: &pb.Fence{}, Range: &pb.Range{}})
 	for i, change := range []*pb.Lease{
 		{Kind: 1}, {Fence: &pb.Fence{Log: 1}}, {Fence: &pb.Fence{Term: 1}}, {Fence: &pb.Fence{Lease: 1}}, {Fence: &pb.Fence{Basis: 1}},
-		{Range: &pb.Range{Job: 1}}, {Range: &pb.Range{Epoch: 1}}, {Range: &pb.Range{Stage: 1}}, {Range: &pb.Range{From: 1}}, {Range: &pb.Range{To: 1}},
+		{Range: &pb.Range{Job: 1}}, {Range: &pb.Range{Stage: 1}}, {Range: &pb.Range{From: 1}}, {Range: &pb.Range{To: 1}},
 	} {
 		if proto.Merge(change, lease); s.valid(change) {
 			t.Errorf("change %d keeps the seal valid", i)

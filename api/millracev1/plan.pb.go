@@ -3051,7 +3051,7 @@ var File_millrace_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xa1\x06\n" +
+	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\x92\x06\n" +
 	"\x04Plan\x123\n" +
 	"\tfragments\x18\x01 \x03(\v2\x15.millrace.v1.FragmentR\tfragments\x12.\n" +
 	"\x06stages\x18\x02 \x03(\v2\x16.millrace.v1.StagePlanR\x06stages\x12+\n" +
@@ -3073,7 +3073,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\tfile_list\x18\x15 \x01(\v2\x15.millrace.v1.FileListR\bfileList\x12(\n" +
 	"\x05table\x18\x1e \x01(\v2\x12.millrace.v1.TableR\x05table\x12'\n" +
 	"\x05scans\x18\x1f \x03(\v2\x11.millrace.v1.ScanR\x05scans\x122\n" +
-	"\boriginal\x18  \x03(\v2\x16.millrace.v1.StagePlanR\boriginalJ\x04\b\x0e\x10\x0fR\asampled\"\xb2\x01\n" +
+	"\boriginal\x18  \x03(\v2\x16.millrace.v1.StagePlanR\boriginal\"\xb2\x01\n" +
 	"\bFileList\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
@@ -3094,7 +3094,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x05empty\x18\a \x01(\bR\x05empty\x12\x16\n" +
 	"\x06rounds\x18\b \x01(\bR\x06roundsB\t\n" +
 	"\a_memberB\x0e\n" +
-	"\f_time_format\"\xe9\x02\n" +
+	"\f_time_format\"\xd8\x02\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -3108,7 +3108,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\arecords\x18\t \x01(\x03R\arecords\x12\x12\n" +
 	"\x04name\x18\n" +
 	" \x01(\tR\x04name\x12\x16\n" +
-	"\x06header\x18\v \x01(\rR\x06headerJ\x04\b\f\x10\rR\tunindexed\"\xff\x01\n" +
+	"\x06header\x18\v \x01(\rR\x06header\"\xff\x01\n" +
 	"\x06Upload\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +

@@ -143,9 +143,9 @@ const (
 	LeaseKind_LEASE_KIND_MERGE LeaseKind = 3
 	// Find where to cut a failed batch, to isolate the bad record: around the record that the failure
 	// names, or else in the middle.
-	LeaseKind_LEASE_KIND_HALVE LeaseKind = 5
+	LeaseKind_LEASE_KIND_HALVE LeaseKind = 4
 	// Write the batch's records as dead letters, without running any step.
-	LeaseKind_LEASE_KIND_SET_ASIDE LeaseKind = 6
+	LeaseKind_LEASE_KIND_SET_ASIDE LeaseKind = 5
 )
 
 // Enum value maps for LeaseKind.
@@ -155,16 +155,16 @@ var (
 		1: "LEASE_KIND_PLAN",
 		2: "LEASE_KIND_PROCESS",
 		3: "LEASE_KIND_MERGE",
-		5: "LEASE_KIND_HALVE",
-		6: "LEASE_KIND_SET_ASIDE",
+		4: "LEASE_KIND_HALVE",
+		5: "LEASE_KIND_SET_ASIDE",
 	}
 	LeaseKind_value = map[string]int32{
 		"LEASE_KIND_UNSPECIFIED": 0,
 		"LEASE_KIND_PLAN":        1,
 		"LEASE_KIND_PROCESS":     2,
 		"LEASE_KIND_MERGE":       3,
-		"LEASE_KIND_HALVE":       5,
-		"LEASE_KIND_SET_ASIDE":   6,
+		"LEASE_KIND_HALVE":       4,
+		"LEASE_KIND_SET_ASIDE":   5,
 	}
 )
 
@@ -563,14 +563,12 @@ type Range struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's number.
 	Job uint64 `protobuf:"varint,1,opt,name=job,proto3" json:"job,omitempty"`
-	// Unused; always 0.
-	Epoch uint32 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// The stage: 0 is planning, and n is the plan's nth stage.
-	Stage uint32 `protobuf:"varint,3,opt,name=stage,proto3" json:"stage,omitempty"`
+	Stage uint32 `protobuf:"varint,2,opt,name=stage,proto3" json:"stage,omitempty"`
 	// The first position, counted over all fragments.
-	From int64 `protobuf:"varint,4,opt,name=from,proto3" json:"from,omitempty"`
+	From int64 `protobuf:"varint,3,opt,name=from,proto3" json:"from,omitempty"`
 	// The position after the last.
-	To            int64 `protobuf:"varint,5,opt,name=to,proto3" json:"to,omitempty"`
+	To            int64 `protobuf:"varint,4,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -608,13 +606,6 @@ func (*Range) Descriptor() ([]byte, []int) {
 func (x *Range) GetJob() uint64 {
 	if x != nil {
 		return x.Job
-	}
-	return 0
-}
-
-func (x *Range) GetEpoch() uint32 {
-	if x != nil {
-		return x.Epoch
 	}
 	return 0
 }
@@ -2659,13 +2650,12 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x14\n" +
 	"\x05lease\x18\x03 \x01(\x04R\x05lease\x12\x14\n" +
 	"\x05basis\x18\x04 \x01(\x04R\x05basis\x12\x12\n" +
-	"\x04seal\x18\x05 \x01(\fR\x04seal\"i\n" +
+	"\x04seal\x18\x05 \x01(\fR\x04seal\"S\n" +
 	"\x05Range\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x14\n" +
-	"\x05stage\x18\x03 \x01(\rR\x05stage\x12\x12\n" +
-	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x05 \x01(\x03R\x02to\"\xbb\x01\n" +
+	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
+	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"\xbb\x01\n" +
 	"\tHeldLease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2859,14 +2849,14 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x15OUTCOME_CLASS_NO_ROOM\x10\v\x12\x18\n" +
 	"\x14OUTCOME_CLASS_UNABLE\x10\f\x12\x1a\n" +
 	"\x16OUTCOME_CLASS_BAD_DATA\x10\r\x12\x19\n" +
-	"\x15OUTCOME_CLASS_EXPIRED\x10\x0e*\xb2\x01\n" +
+	"\x15OUTCOME_CLASS_EXPIRED\x10\x0e*\x9a\x01\n" +
 	"\tLeaseKind\x12\x1a\n" +
 	"\x16LEASE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEASE_KIND_PLAN\x10\x01\x12\x16\n" +
 	"\x12LEASE_KIND_PROCESS\x10\x02\x12\x14\n" +
 	"\x10LEASE_KIND_MERGE\x10\x03\x12\x14\n" +
-	"\x10LEASE_KIND_HALVE\x10\x05\x12\x18\n" +
-	"\x14LEASE_KIND_SET_ASIDE\x10\x06\"\x04\b\x04\x10\x04*\x10LEASE_KIND_INDEX2Y\n" +
+	"\x10LEASE_KIND_HALVE\x10\x04\x12\x18\n" +
+	"\x14LEASE_KIND_SET_ASIDE\x10\x052Y\n" +
 	"\rWorkerService\x12H\n" +
 	"\aSession\x12\x1b.millrace.v1.SessionRequest\x1a\x1c.millrace.v1.SessionResponse(\x010\x01B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 

@@ -118,7 +118,7 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 	c.write("mended", "")
 	c.want(c.ask("retry", "-q", id), 0, "")
 	c.want(c.ask("result", "-q", id), 0, "600000\n")
-	if leases, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/2/0-2/overflow-*")); len(leases) != 1 {
+	if leases, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/2/stage-2/overflow-*")); len(leases) != 1 {
 		t.Errorf("the stored leases are %v, %v", leases, err)
 	}
 

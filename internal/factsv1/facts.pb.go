@@ -4,7 +4,10 @@
 // 	protoc        (unknown)
 // source: millrace/facts/v1/facts.proto
 
-// The facts in a coordinator's log. Only coordinators read and write them.
+// The facts and snapshots in a coordinator's log. Only coordinators read and write them.
+//
+// A coordinator refuses a message of this package that has an unknown field, because a newer version
+// wrote it. So a field stays declared for as long as a supported log may have it.
 
 package factsv1
 
@@ -27,9 +30,6 @@ const (
 
 // Fact is a durable change of the ledger's state. Times are in nanoseconds since 1970, on the
 // leader's clock.
-//
-// The numbers start at 101, so the first byte of an encoded fact is at least 128. Smaller bytes mark
-// the pieces of a large fact, and the facts of older versions.
 type Fact struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Each message below describes its change.
@@ -51,7 +51,6 @@ type Fact struct {
 	//	*Fact_JobForgotten
 	//	*Fact_KeysDropped
 	//	*Fact_FilesUploaded
-	//	*Fact_FragmentIndexed
 	//	*Fact_RangeSplit
 	//	*Fact_LettersDropped
 	//	*Fact_JobReopened
@@ -234,15 +233,6 @@ func (x *Fact) GetFilesUploaded() *FilesUploaded {
 	return nil
 }
 
-func (x *Fact) GetFragmentIndexed() *FragmentIndexed {
-	if x != nil {
-		if x, ok := x.Change.(*Fact_FragmentIndexed); ok {
-			return x.FragmentIndexed
-		}
-	}
-	return nil
-}
-
 func (x *Fact) GetRangeSplit() *RangeSplit {
 	if x != nil {
 		if x, ok := x.Change.(*Fact_RangeSplit); ok {
@@ -293,87 +283,83 @@ type isFact_Change interface {
 }
 
 type Fact_TermBegan struct {
-	TermBegan *TermBegan `protobuf:"bytes,101,opt,name=term_began,json=termBegan,oneof"`
+	TermBegan *TermBegan `protobuf:"bytes,1,opt,name=term_began,json=termBegan,oneof"`
 }
 
 type Fact_WorkerJoined struct {
-	WorkerJoined *WorkerJoined `protobuf:"bytes,102,opt,name=worker_joined,json=workerJoined,oneof"`
+	WorkerJoined *WorkerJoined `protobuf:"bytes,2,opt,name=worker_joined,json=workerJoined,oneof"`
 }
 
 type Fact_WorkerForgotten struct {
-	WorkerForgotten *WorkerForgotten `protobuf:"bytes,103,opt,name=worker_forgotten,json=workerForgotten,oneof"`
+	WorkerForgotten *WorkerForgotten `protobuf:"bytes,3,opt,name=worker_forgotten,json=workerForgotten,oneof"`
 }
 
 type Fact_CordonSet struct {
-	CordonSet *CordonSet `protobuf:"bytes,104,opt,name=cordon_set,json=cordonSet,oneof"`
+	CordonSet *CordonSet `protobuf:"bytes,4,opt,name=cordon_set,json=cordonSet,oneof"`
 }
 
 type Fact_JobAdded struct {
-	JobAdded *JobAdded `protobuf:"bytes,105,opt,name=job_added,json=jobAdded,oneof"`
+	JobAdded *JobAdded `protobuf:"bytes,5,opt,name=job_added,json=jobAdded,oneof"`
 }
 
 type Fact_PauseSet struct {
-	PauseSet *PauseSet `protobuf:"bytes,106,opt,name=pause_set,json=pauseSet,oneof"`
+	PauseSet *PauseSet `protobuf:"bytes,6,opt,name=pause_set,json=pauseSet,oneof"`
 }
 
 type Fact_HandedOut struct {
-	HandedOut *HandedOut `protobuf:"bytes,107,opt,name=handed_out,json=handedOut,oneof"`
+	HandedOut *HandedOut `protobuf:"bytes,7,opt,name=handed_out,json=handedOut,oneof"`
 }
 
 type Fact_RangeDone struct {
-	RangeDone *RangeDone `protobuf:"bytes,108,opt,name=range_done,json=rangeDone,oneof"`
+	RangeDone *RangeDone `protobuf:"bytes,8,opt,name=range_done,json=rangeDone,oneof"`
 }
 
 type Fact_RangeFailed struct {
-	RangeFailed *RangeFailed `protobuf:"bytes,109,opt,name=range_failed,json=rangeFailed,oneof"`
+	RangeFailed *RangeFailed `protobuf:"bytes,9,opt,name=range_failed,json=rangeFailed,oneof"`
 }
 
 type Fact_RangePacked struct {
-	RangePacked *RangePacked `protobuf:"bytes,110,opt,name=range_packed,json=rangePacked,oneof"`
+	RangePacked *RangePacked `protobuf:"bytes,10,opt,name=range_packed,json=rangePacked,oneof"`
 }
 
 type Fact_ResultRead struct {
-	ResultRead *ResultRead `protobuf:"bytes,111,opt,name=result_read,json=resultRead,oneof"`
+	ResultRead *ResultRead `protobuf:"bytes,11,opt,name=result_read,json=resultRead,oneof"`
 }
 
 type Fact_JobEnded struct {
-	JobEnded *JobEnded `protobuf:"bytes,112,opt,name=job_ended,json=jobEnded,oneof"`
+	JobEnded *JobEnded `protobuf:"bytes,12,opt,name=job_ended,json=jobEnded,oneof"`
 }
 
 type Fact_JobForgotten struct {
-	JobForgotten *JobForgotten `protobuf:"bytes,113,opt,name=job_forgotten,json=jobForgotten,oneof"`
+	JobForgotten *JobForgotten `protobuf:"bytes,13,opt,name=job_forgotten,json=jobForgotten,oneof"`
 }
 
 type Fact_KeysDropped struct {
-	KeysDropped *KeysDropped `protobuf:"bytes,114,opt,name=keys_dropped,json=keysDropped,oneof"`
+	KeysDropped *KeysDropped `protobuf:"bytes,14,opt,name=keys_dropped,json=keysDropped,oneof"`
 }
 
 type Fact_FilesUploaded struct {
-	FilesUploaded *FilesUploaded `protobuf:"bytes,115,opt,name=files_uploaded,json=filesUploaded,oneof"`
-}
-
-type Fact_FragmentIndexed struct {
-	FragmentIndexed *FragmentIndexed `protobuf:"bytes,116,opt,name=fragment_indexed,json=fragmentIndexed,oneof"`
+	FilesUploaded *FilesUploaded `protobuf:"bytes,15,opt,name=files_uploaded,json=filesUploaded,oneof"`
 }
 
 type Fact_RangeSplit struct {
-	RangeSplit *RangeSplit `protobuf:"bytes,117,opt,name=range_split,json=rangeSplit,oneof"`
+	RangeSplit *RangeSplit `protobuf:"bytes,16,opt,name=range_split,json=rangeSplit,oneof"`
 }
 
 type Fact_LettersDropped struct {
-	LettersDropped *LettersDropped `protobuf:"bytes,118,opt,name=letters_dropped,json=lettersDropped,oneof"`
+	LettersDropped *LettersDropped `protobuf:"bytes,17,opt,name=letters_dropped,json=lettersDropped,oneof"`
 }
 
 type Fact_JobReopened struct {
-	JobReopened *JobReopened `protobuf:"bytes,119,opt,name=job_reopened,json=jobReopened,oneof"`
+	JobReopened *JobReopened `protobuf:"bytes,18,opt,name=job_reopened,json=jobReopened,oneof"`
 }
 
 type Fact_BanSet struct {
-	BanSet *BanSet `protobuf:"bytes,120,opt,name=ban_set,json=banSet,oneof"`
+	BanSet *BanSet `protobuf:"bytes,19,opt,name=ban_set,json=banSet,oneof"`
 }
 
 type Fact_JobRestarted struct {
-	JobRestarted *JobRestarted `protobuf:"bytes,121,opt,name=job_restarted,json=jobRestarted,oneof"`
+	JobRestarted *JobRestarted `protobuf:"bytes,20,opt,name=job_restarted,json=jobRestarted,oneof"`
 }
 
 func (*Fact_TermBegan) isFact_Change() {}
@@ -405,8 +391,6 @@ func (*Fact_JobForgotten) isFact_Change() {}
 func (*Fact_KeysDropped) isFact_Change() {}
 
 func (*Fact_FilesUploaded) isFact_Change() {}
-
-func (*Fact_FragmentIndexed) isFact_Change() {}
 
 func (*Fact_RangeSplit) isFact_Change() {}
 
@@ -1145,11 +1129,10 @@ func (x *FilesUploaded) GetJob() uint64 {
 
 // PauseSet: a job was paused or resumed.
 type PauseSet struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Job    uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
-	Paused bool                   `protobuf:"varint,2,opt,name=paused" json:"paused,omitempty"`
-	// 0 in the logs of older versions.
-	At            int64 `protobuf:"varint,3,opt,name=at" json:"at,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	Paused        bool                   `protobuf:"varint,2,opt,name=paused" json:"paused,omitempty"`
+	At            int64                  `protobuf:"varint,3,opt,name=at" json:"at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2099,76 +2082,40 @@ func (x *KeysDropped) GetBefore() int64 {
 	return 0
 }
 
-// FragmentIndexed occurs only in the logs of older versions, and changes nothing.
-type FragmentIndexed struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FragmentIndexed) Reset() {
-	*x = FragmentIndexed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FragmentIndexed) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FragmentIndexed) ProtoMessage() {}
-
-func (x *FragmentIndexed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FragmentIndexed.ProtoReflect.Descriptor instead.
-func (*FragmentIndexed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
-}
-
 var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xa1\v\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xd0\n" +
+	"\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
-	"term_began\x18e \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
-	"\rworker_joined\x18f \x01(\v2\x1f.millrace.facts.v1.WorkerJoinedH\x00R\fworkerJoined\x12O\n" +
-	"\x10worker_forgotten\x18g \x01(\v2\".millrace.facts.v1.WorkerForgottenH\x00R\x0fworkerForgotten\x12=\n" +
+	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
+	"\rworker_joined\x18\x02 \x01(\v2\x1f.millrace.facts.v1.WorkerJoinedH\x00R\fworkerJoined\x12O\n" +
+	"\x10worker_forgotten\x18\x03 \x01(\v2\".millrace.facts.v1.WorkerForgottenH\x00R\x0fworkerForgotten\x12=\n" +
 	"\n" +
-	"cordon_set\x18h \x01(\v2\x1c.millrace.facts.v1.CordonSetH\x00R\tcordonSet\x12:\n" +
-	"\tjob_added\x18i \x01(\v2\x1b.millrace.facts.v1.JobAddedH\x00R\bjobAdded\x12:\n" +
-	"\tpause_set\x18j \x01(\v2\x1b.millrace.facts.v1.PauseSetH\x00R\bpauseSet\x12=\n" +
+	"cordon_set\x18\x04 \x01(\v2\x1c.millrace.facts.v1.CordonSetH\x00R\tcordonSet\x12:\n" +
+	"\tjob_added\x18\x05 \x01(\v2\x1b.millrace.facts.v1.JobAddedH\x00R\bjobAdded\x12:\n" +
+	"\tpause_set\x18\x06 \x01(\v2\x1b.millrace.facts.v1.PauseSetH\x00R\bpauseSet\x12=\n" +
 	"\n" +
-	"handed_out\x18k \x01(\v2\x1c.millrace.facts.v1.HandedOutH\x00R\thandedOut\x12=\n" +
+	"handed_out\x18\a \x01(\v2\x1c.millrace.facts.v1.HandedOutH\x00R\thandedOut\x12=\n" +
 	"\n" +
-	"range_done\x18l \x01(\v2\x1c.millrace.facts.v1.RangeDoneH\x00R\trangeDone\x12C\n" +
-	"\frange_failed\x18m \x01(\v2\x1e.millrace.facts.v1.RangeFailedH\x00R\vrangeFailed\x12C\n" +
-	"\frange_packed\x18n \x01(\v2\x1e.millrace.facts.v1.RangePackedH\x00R\vrangePacked\x12@\n" +
-	"\vresult_read\x18o \x01(\v2\x1d.millrace.facts.v1.ResultReadH\x00R\n" +
+	"range_done\x18\b \x01(\v2\x1c.millrace.facts.v1.RangeDoneH\x00R\trangeDone\x12C\n" +
+	"\frange_failed\x18\t \x01(\v2\x1e.millrace.facts.v1.RangeFailedH\x00R\vrangeFailed\x12C\n" +
+	"\frange_packed\x18\n" +
+	" \x01(\v2\x1e.millrace.facts.v1.RangePackedH\x00R\vrangePacked\x12@\n" +
+	"\vresult_read\x18\v \x01(\v2\x1d.millrace.facts.v1.ResultReadH\x00R\n" +
 	"resultRead\x12:\n" +
-	"\tjob_ended\x18p \x01(\v2\x1b.millrace.facts.v1.JobEndedH\x00R\bjobEnded\x12F\n" +
-	"\rjob_forgotten\x18q \x01(\v2\x1f.millrace.facts.v1.JobForgottenH\x00R\fjobForgotten\x12C\n" +
-	"\fkeys_dropped\x18r \x01(\v2\x1e.millrace.facts.v1.KeysDroppedH\x00R\vkeysDropped\x12I\n" +
-	"\x0efiles_uploaded\x18s \x01(\v2 .millrace.facts.v1.FilesUploadedH\x00R\rfilesUploaded\x12O\n" +
-	"\x10fragment_indexed\x18t \x01(\v2\".millrace.facts.v1.FragmentIndexedH\x00R\x0ffragmentIndexed\x12@\n" +
-	"\vrange_split\x18u \x01(\v2\x1d.millrace.facts.v1.RangeSplitH\x00R\n" +
+	"\tjob_ended\x18\f \x01(\v2\x1b.millrace.facts.v1.JobEndedH\x00R\bjobEnded\x12F\n" +
+	"\rjob_forgotten\x18\r \x01(\v2\x1f.millrace.facts.v1.JobForgottenH\x00R\fjobForgotten\x12C\n" +
+	"\fkeys_dropped\x18\x0e \x01(\v2\x1e.millrace.facts.v1.KeysDroppedH\x00R\vkeysDropped\x12I\n" +
+	"\x0efiles_uploaded\x18\x0f \x01(\v2 .millrace.facts.v1.FilesUploadedH\x00R\rfilesUploaded\x12@\n" +
+	"\vrange_split\x18\x10 \x01(\v2\x1d.millrace.facts.v1.RangeSplitH\x00R\n" +
 	"rangeSplit\x12L\n" +
-	"\x0fletters_dropped\x18v \x01(\v2!.millrace.facts.v1.LettersDroppedH\x00R\x0elettersDropped\x12C\n" +
-	"\fjob_reopened\x18w \x01(\v2\x1e.millrace.facts.v1.JobReopenedH\x00R\vjobReopened\x124\n" +
-	"\aban_set\x18x \x01(\v2\x19.millrace.facts.v1.BanSetH\x00R\x06banSet\x12F\n" +
-	"\rjob_restarted\x18y \x01(\v2\x1f.millrace.facts.v1.JobRestartedH\x00R\fjobRestartedB\b\n" +
+	"\x0fletters_dropped\x18\x11 \x01(\v2!.millrace.facts.v1.LettersDroppedH\x00R\x0elettersDropped\x12C\n" +
+	"\fjob_reopened\x18\x12 \x01(\v2\x1e.millrace.facts.v1.JobReopenedH\x00R\vjobReopened\x124\n" +
+	"\aban_set\x18\x13 \x01(\v2\x19.millrace.facts.v1.BanSetH\x00R\x06banSet\x12F\n" +
+	"\rjob_restarted\x18\x14 \x01(\v2\x1f.millrace.facts.v1.JobRestartedH\x00R\fjobRestartedB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"H\n" +
@@ -2297,8 +2244,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\"%\n" +
 	"\vKeysDropped\x12\x16\n" +
-	"\x06before\x18\x01 \x01(\x03R\x06before\"\x11\n" +
-	"\x0fFragmentIndexedB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
+	"\x06before\x18\x01 \x01(\x03R\x06beforeB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (
 	file_millrace_facts_v1_facts_proto_rawDescOnce sync.Once
@@ -2312,7 +2258,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                 // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),            // 1: millrace.facts.v1.TermBegan
@@ -2339,21 +2285,20 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*LettersDropped)(nil),       // 22: millrace.facts.v1.LettersDropped
 	(*JobForgotten)(nil),         // 23: millrace.facts.v1.JobForgotten
 	(*KeysDropped)(nil),          // 24: millrace.facts.v1.KeysDropped
-	(*FragmentIndexed)(nil),      // 25: millrace.facts.v1.FragmentIndexed
-	nil,                          // 26: millrace.facts.v1.Settings.LabelsEntry
-	(*durationpb.Duration)(nil),  // 27: google.protobuf.Duration
-	(*millracev1.Limits)(nil),    // 28: millrace.v1.Limits
-	(*millracev1.Range)(nil),     // 29: millrace.v1.Range
-	(millracev1.LeaseKind)(0),    // 30: millrace.v1.LeaseKind
-	(*millracev1.Output)(nil),    // 31: millrace.v1.Output
-	(*millracev1.Counters)(nil),  // 32: millrace.v1.Counters
-	(*millracev1.Failure)(nil),   // 33: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),  // 34: millrace.v1.SlotTime
-	(*millracev1.Plan)(nil),      // 35: millrace.v1.Plan
-	(*millracev1.Fence)(nil),     // 36: millrace.v1.Fence
-	(millracev1.OutcomeClass)(0), // 37: millrace.v1.OutcomeClass
-	(millracev1.JobState)(0),     // 38: millrace.v1.JobState
-	(*millracev1.Split)(nil),     // 39: millrace.v1.Split
+	nil,                          // 25: millrace.facts.v1.Settings.LabelsEntry
+	(*durationpb.Duration)(nil),  // 26: google.protobuf.Duration
+	(*millracev1.Limits)(nil),    // 27: millrace.v1.Limits
+	(*millracev1.Range)(nil),     // 28: millrace.v1.Range
+	(millracev1.LeaseKind)(0),    // 29: millrace.v1.LeaseKind
+	(*millracev1.Output)(nil),    // 30: millrace.v1.Output
+	(*millracev1.Counters)(nil),  // 31: millrace.v1.Counters
+	(*millracev1.Failure)(nil),   // 32: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),  // 33: millrace.v1.SlotTime
+	(*millracev1.Plan)(nil),      // 34: millrace.v1.Plan
+	(*millracev1.Fence)(nil),     // 35: millrace.v1.Fence
+	(millracev1.OutcomeClass)(0), // 36: millrace.v1.OutcomeClass
+	(millracev1.JobState)(0),     // 37: millrace.v1.JobState
+	(*millracev1.Split)(nil),     // 38: millrace.v1.Split
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -2371,51 +2316,50 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	23, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
 	24, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
 	10, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
-	25, // 15: millrace.facts.v1.Fact.fragment_indexed:type_name -> millrace.facts.v1.FragmentIndexed
-	15, // 16: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	22, // 17: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
-	20, // 18: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
-	5,  // 19: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	21, // 20: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	7,  // 21: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
-	27, // 22: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
-	28, // 23: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
-	8,  // 24: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
-	27, // 25: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
-	26, // 26: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
-	9,  // 27: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
-	29, // 28: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
-	30, // 29: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	29, // 30: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	31, // 31: millrace.facts.v1.RangeDone.output:type_name -> millrace.v1.Output
-	32, // 32: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	27, // 33: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	33, // 34: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	31, // 35: millrace.facts.v1.RangeDone.letters:type_name -> millrace.v1.Output
-	34, // 36: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
-	35, // 37: millrace.facts.v1.RangeDone.plan:type_name -> millrace.v1.Plan
-	36, // 38: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.v1.Fence
-	29, // 39: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	37, // 40: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	33, // 41: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	29, // 42: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	29, // 43: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	29, // 44: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	38, // 45: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	19, // 46: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	34, // 47: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	37, // 48: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	33, // 49: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	30, // 50: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	29, // 51: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	39, // 52: millrace.facts.v1.Fault.inputs:type_name -> millrace.v1.Split
-	33, // 53: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	34, // 54: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	55, // [55:55] is the sub-list for method output_type
-	55, // [55:55] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	15, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
+	22, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
+	20, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	5,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
+	21, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	7,  // 20: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
+	26, // 21: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
+	27, // 22: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
+	8,  // 23: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
+	26, // 24: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
+	25, // 25: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
+	9,  // 26: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
+	28, // 27: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
+	29, // 28: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	28, // 29: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	30, // 30: millrace.facts.v1.RangeDone.output:type_name -> millrace.v1.Output
+	31, // 31: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	26, // 32: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	32, // 33: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
+	30, // 34: millrace.facts.v1.RangeDone.letters:type_name -> millrace.v1.Output
+	33, // 35: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
+	34, // 36: millrace.facts.v1.RangeDone.plan:type_name -> millrace.v1.Plan
+	35, // 37: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.v1.Fence
+	28, // 38: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	36, // 39: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	32, // 40: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	28, // 41: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	28, // 42: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	28, // 43: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	37, // 44: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	19, // 45: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	33, // 46: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	36, // 47: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	32, // 48: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	29, // 49: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	28, // 50: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	38, // 51: millrace.facts.v1.Fault.inputs:type_name -> millrace.v1.Split
+	32, // 52: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	33, // 53: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	54, // [54:54] is the sub-list for method output_type
+	54, // [54:54] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -2439,7 +2383,6 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_JobForgotten)(nil),
 		(*Fact_KeysDropped)(nil),
 		(*Fact_FilesUploaded)(nil),
-		(*Fact_FragmentIndexed)(nil),
 		(*Fact_RangeSplit)(nil),
 		(*Fact_LettersDropped)(nil),
 		(*Fact_JobReopened)(nil),
@@ -2452,7 +2395,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -205,7 +205,7 @@ func TestALaterStageReadsOutputs(t *testing.T) {
 		return err
 	})
 	small, object := b.done(b.run(job(program("cat")))), b.done(b.run(job(function("writes"))))
-	if object.GetObject() != "jobs/1/0-1/0000000000000007-1-2" {
+	if object.GetObject() != "jobs/1/stage-1/0000000000000007-1-2" {
 		t.Errorf("the object is called %q", object.GetObject())
 	}
 	o := b.run(job(program("wc", "-l")), reads(pb.LeaseKind_LEASE_KIND_PROCESS, small, object, small))

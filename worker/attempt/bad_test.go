@@ -193,7 +193,7 @@ func TestSkippedRecordsAreDeadLetters(t *testing.T) {
 		t.Errorf("the letters have %v bytes, want %v", got, want)
 	}
 	name := output.Name(output.Letters(o.GetRange()), o.GetFence())
-	if object := o.GetLetters().GetObject(); object != name || !strings.HasPrefix(object, "jobs/1/0-1000/") {
+	if object := o.GetLetters().GetObject(); object != name || !strings.HasPrefix(object, "jobs/1/stage-1000/") {
 		t.Errorf("they lie in %q", object)
 	}
 	if err := b.Store.Delete(t.Context(), name); err != nil {

@@ -81,8 +81,6 @@ func (s *State) applyToJob(f Fact) error {
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeFailed(f) })
 	case *facts.RangeSplit:
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.split(f) })
-	case *facts.FragmentIndexed:
-		return nil
 	case *facts.JobEnded:
 		return s.updateLiveJob(f.Job, func(j *Job) error {
 			j.Time.Add(plan.SlotTimeOf(f.Time))

@@ -1,19 +1,15 @@
 package state
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"hash/fnv"
-	"reflect"
 	"sync"
 
-	"github.com/vmihailenco/msgpack/v5"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
@@ -38,80 +34,53 @@ func Encode(f Fact) []byte {
 	return protowire.AppendBytes(tag, body)
 }
 
-// ErrNewer is the error for a fact of an unknown kind.
+// ErrNewer is the error for a fact or a snapshot with a field that this version doesn't know.
 var ErrNewer = errors.New("a newer version of Millrace has written this log: use that version")
 
-// Decode undoes Encode. It also reads the facts of older versions.
+// Decode undoes Encode.
 func Decode(b []byte) (Fact, error) {
-	m, err := (&facts.Fact{}).ProtoReflect(), error(nil)
-	if len(b) > 0 && b[0] < 128 {
-		err = readOldFact(b, m)
-	} else {
-		err = proto.Unmarshal(b, m.Interface())
-	}
-	if err != nil {
-		return nil, fmt.Errorf("a fact that can't be read: %w", err)
+	m := (&facts.Fact{}).ProtoReflect()
+	if err := unmarshal(b, m.Interface()); err != nil {
+		return nil, fmt.Errorf("read a fact: %w", err)
 	}
 	field := m.WhichOneof(m.Descriptor().Oneofs().Get(0))
 	if field == nil {
-		return nil, fmt.Errorf("%w (unknown fact %.2x)", ErrNewer, b)
+		return nil, errors.New("read a fact: it is empty")
 	}
 	return m.Get(field).Message().Interface(), nil
 }
 
-// A snapshot is the State in MessagePack, by the Go names of its fields. So fields may be added, but
-// a renamed one needs an alias. The messages in the state are stored in their protobuf encoding.
-func init() {
-	for _, m := range []proto.Message{&facts.Settings{}, &facts.Fault{}, &pb.Plan{}, &pb.Output{}, &pb.Counters{}, &pb.Failure{}} {
-		msgpack.Register(m, encodeMessage, decodeMessage)
-	}
-}
-
-func encodeMessage(e *msgpack.Encoder, v reflect.Value) error {
-	return e.EncodeBytes(plan.Marshal(v.Interface().(proto.Message)))
-}
-
-func decodeMessage(d *msgpack.Decoder, v reflect.Value) error {
-	stored, err := d.DecodeInterface()
-	if err != nil || stored == nil {
+// unmarshal decodes a fact or a snapshot, and refuses one of a newer version.
+func unmarshal(b []byte, m proto.Message) error {
+	if err := proto.Unmarshal(b, m); err != nil {
 		return err
 	}
-	v.Set(reflect.New(v.Type().Elem()))
-	return readMessage(stored, v.Interface().(proto.Message).ProtoReflect())
+	return checkKnown(m.ProtoReflect())
 }
 
-// Snapshot encodes the whole state. Equal states give equal bytes.
-func (s *State) Snapshot() []byte {
-	var b bytes.Buffer
-	e := msgpack.NewEncoder(&b)
-	e.SetOmitEmpty(true)
-	e.UseCompactInts(true)
-	if err := e.Encode(s); err != nil {
-		panic("state: " + err.Error()) // a state holds only plain values and messages
+// checkKnown returns ErrNewer if m has an unknown field, or if a message of package facts within it
+// has one. Ignoring the field would give this replica another state than the leader's.
+//
+// It skips the protocol's messages. Workers and clients make those, and must not be able to make a
+// log unreadable. The state keeps them whole.
+func checkKnown(m protoreflect.Message) (err error) {
+	if unknown := m.GetUnknown(); len(unknown) > 0 {
+		number, _, _ := protowire.ConsumeTag(unknown)
+		return fmt.Errorf("%w (%s has the unknown field %d)", ErrNewer, m.Descriptor().Name(), number)
 	}
-	return b.Bytes()
-}
-
-// Restore undoes Snapshot. An empty snapshot gives a new state.
-func Restore(snapshot []byte) (*State, error) {
-	s := New()
-	if len(snapshot) == 0 {
-		return s, nil
-	}
-	if err := msgpack.Unmarshal(snapshot, s); err != nil {
-		return nil, fmt.Errorf("a snapshot that can't be read: %w", err)
-	}
-	for _, j := range s.Jobs {
-		s.jobs[j.ID] = j
-		j.setPlan(j.Plan)
-	}
-	for _, k := range s.Keys {
-		if j := s.jobs[k.Job]; j != nil { // older versions didn't store the user
-			k.User = j.Settings.User
+	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		switch inner := field.Message(); {
+		case inner == nil || field.IsMap() || inner.ParentFile().Package() != field.ParentFile().Package():
+		case field.IsList():
+			for i := 0; i < v.List().Len() && err == nil; i++ {
+				err = checkKnown(v.List().Get(i).Message())
+			}
+		default:
+			err = checkKnown(v.Message())
 		}
-		s.keys[keyOf{k.User, k.Name}] = k
-	}
-	return s, nil
+		return err == nil
+	})
+	return err
 }
 
 // SumOf returns the hash of a job's whole submission.

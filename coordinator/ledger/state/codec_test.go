@@ -2,7 +2,6 @@ package state
 
 import (
 	"errors"
-	"fmt"
 	"testing"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -47,41 +46,60 @@ func BenchmarkEncode(b *testing.B) {
 	}
 }
 
-// BenchmarkRestore restores ten million batches that are packed 1,000 to an object, and one
-// million batches with an object each.
-func BenchmarkRestore(b *testing.B) {
-	b.Run("packed", func(b *testing.B) { benchmarkRestore(b, 10_000, 1000) })
-	b.Run("apart", func(b *testing.B) { benchmarkRestore(b, 1_000_000, 1) })
+// withUnknown gives a message a field that only a newer version knows.
+func withUnknown[M proto.Message](m M) M {
+	m.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil))
+	return m
 }
 
-func benchmarkRestore(b *testing.B, objects, batches int64) {
-	s := New()
-	for _, f := range []Fact{&facts.JobAdded{Settings: &facts.Settings{}}, &facts.RangeDone{
-		Range: &pb.Range{Job: 1, To: 1},
-		Plan:  &pb.Plan{Fragments: []*pb.Fragment{{Extent: objects*batches + 1}}, Stages: []*pb.StagePlan{{}}},
-	}} {
-		if err := s.Apply(f); err != nil {
-			b.Fatal(err)
+func TestANewerVersionIsRefused(t *testing.T) {
+	for what, b := range map[string][]byte{
+		"a new kind":     plan.Marshal(withUnknown(&facts.Fact{})),
+		"a new field":    Encode(withUnknown(&facts.TermBegan{Term: 1})),
+		"a nested field": Encode(&facts.JobAdded{Settings: &facts.Settings{MaxBad: withUnknown(&facts.Allowance{})}}),
+	} {
+		if _, err := Decode(b); !errors.Is(err, ErrNewer) {
+			t.Errorf("a fact with %s: got %v, want ErrNewer", what, err)
 		}
 	}
-	g := s.Jobs[0].Stages[1]
-	for i := range objects {
-		g.insert(plan.Position(i*batches), plan.Position((i+1)*batches), &pb.Output{
-			Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, Count: batches,
-			Object: fmt.Sprintf("jobs/1/0-1/0123456789abcdef-1-%d", i), ObjectBytes: 1 << 20,
-		})
-	}
-	snapshot := s.Snapshot()
-	for b.Loop() {
-		if _, err := Restore(snapshot); err != nil {
-			b.Fatal(err)
+	for what, m := range map[string]*facts.Snapshot{
+		"a new field":    withUnknown(&facts.Snapshot{}),
+		"a nested field": {Jobs: []*facts.Job{{Stages: []*facts.Stage{withUnknown(&facts.Stage{}), {}}}, {}}},
+	} {
+		if _, err := Restore(plan.Marshal(m)); !errors.Is(err, ErrNewer) {
+			t.Errorf("a snapshot with %s: got %v, want ErrNewer", what, err)
 		}
 	}
 }
 
-func TestAnUnknownFactNamesANewerVersion(t *testing.T) {
-	fact := protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil)
-	if _, err := Decode(fact); !errors.Is(err, ErrNewer) {
-		t.Errorf("got %v, want ErrNewer", err)
+// A newer worker's plan must not make the log unreadable.
+func TestUnknownFieldsOfAPlanAreKept(t *testing.T) {
+	f := &facts.RangeDone{Plan: withUnknown(&pb.Plan{})}
+	if got, err := Decode(Encode(f)); err != nil || !proto.Equal(got, f) {
+		t.Errorf("got %v, %v, want %v", got, err, f)
 	}
+}
+
+// A damaged fact is an error, and applying a decoded fact never panics.
+func FuzzFact(f *testing.F) {
+	planning := &pb.Range{Job: 1, To: 1}
+	for _, fact := range []Fact{
+		&facts.TermBegan{Term: 1},
+		&facts.JobAdded{Key: "k", Settings: &facts.Settings{User: "u"}},
+		&facts.RangeDone{Range: planning, Plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: 9}}, Stages: []*pb.StagePlan{{}}}},
+		&facts.RangeFailed{Range: planning, Spends: true, Detail: &pb.Failure{Message: "m"}},
+		&facts.RangeSplit{Range: planning, Cuts: []int64{1}},
+		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_FAILED, Fault: &facts.Fault{Spent: true}},
+	} {
+		f.Add(Encode(fact))
+	}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		if fact, err := Decode(data); err == nil {
+			s := New()
+			if err := s.Apply(&facts.JobAdded{Settings: &facts.Settings{}}); err != nil {
+				t.Fatal(err)
+			}
+			_ = s.Apply(fact)
+		}
+	})
 }

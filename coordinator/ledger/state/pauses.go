@@ -6,7 +6,7 @@ import "github.com/millrace/millrace/coordinator/ledger/plan"
 type Pauses struct {
 	// Past is the sum of the pauses that have ended.
 	Past plan.Duration
-	// Since is the start of the current pause; 0 if there is none, or if an older version logged it.
+	// Since is the start of the current pause; 0 if there is none.
 	Since plan.Time
 }
 

@@ -15,7 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-// State is the result of all facts so far.
+// State is the result of all facts so far. A snapshot stores every exported field of it, and of the
+// types within it: see snapshot.go and restore.go.
 type State struct {
 	Facts   uint64 // the number of facts applied
 	Terms   []Term // the latest terms, ascending
@@ -172,7 +173,7 @@ type Span = cut.Span[*pb.Output]
 // Failure is the history of a failed range.
 type Failure struct {
 	Spent    uint32       // attempts
-	Reported []plan.Fence `msgpack:",alias:Told"` // the spent attempts that workers reported
+	Reported []plan.Fence // the spent attempts that workers reported
 	Class    plan.Class
 	Detail   *pb.Failure // the first error that had any detail; a spent attempt replaces a missing input or program
 }
@@ -201,17 +202,8 @@ func (s *State) BasisIntact(f plan.Fence) bool {
 // Job returns a job, or nil if it is unknown.
 func (s *State) Job(id plan.JobID) *Job { return s.jobs[id] }
 
-// Key returns a user's submission key, or nil. Older versions stored keys without a user; such a
-// key of a forgotten job matches every user.
-func (s *State) Key(user, name string) *Key {
-	if k := s.keys[keyOf{user, name}]; k != nil {
-		return k
-	}
-	if k := s.keys[keyOf{"", name}]; k != nil && k.Gone != 0 {
-		return k
-	}
-	return nil
-}
+// Key returns a user's submission key, or nil.
+func (s *State) Key(user, name string) *Key { return s.keys[keyOf{user, name}] }
 
 // HasCordoned reports whether a worker of that name gets no new leases.
 func (s *State) HasCordoned(w plan.WorkerID) bool {

@@ -53,7 +53,7 @@ func UploadPrefix(job uint64) string { return JobPrefix(job) + "upload/" }
 func UploadName(job uint64, index int) string { return UploadPrefix(job) + strconv.Itoa(index) }
 
 // BatchPrefix returns the prefix of a job's batch outputs and dead letters.
-func BatchPrefix(job uint64) string { return JobPrefix(job) + "0-" }
+func BatchPrefix(job uint64) string { return JobPrefix(job) + "stage-" }
 
 // LogPrefix returns the prefix of the objects that hold the standard error of a job's
 // programs.
@@ -68,7 +68,7 @@ func LogName(job uint64, at time.Time, unique string) string {
 // Name returns the name of an attempt's output. The fence makes it unique.
 func Name(r *pb.Range, f *pb.Fence) string {
 	name := append(make([]byte, 0, 128), Root...) // built in place, because every attempt needs a name
-	name = append(strconv.AppendUint(name, r.GetJob(), 10), "/0-"...)
+	name = append(strconv.AppendUint(name, r.GetJob(), 10), "/stage-"...)
 	name = append(strconv.AppendInt(name, int64(r.GetStage()), 10), '/')
 	name = append(hex.AppendEncode(name, binary.BigEndian.AppendUint64(make([]byte, 0, 8), f.GetLog())), '-')
 	name = append(strconv.AppendUint(name, f.GetTerm(), 10), '-')

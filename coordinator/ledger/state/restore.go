@@ -1,0 +1,193 @@
+package state
+
+import (
+	"errors"
+	"fmt"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// Restore undoes Snapshot. An empty snapshot gives a new state.
+func Restore(snapshot []byte) (*State, error) {
+	m := &facts.Snapshot{}
+	if err := unmarshal(snapshot, m); err != nil {
+		return nil, fmt.Errorf("read a snapshot: %w", err)
+	}
+	var r restorer
+	s := New()
+	s.Facts, s.LastJob = m.Facts, plan.JobID(m.LastJob)
+	s.Terms, s.Jobs, s.Keys = convert(m.Terms, termFrom), convert(m.Jobs, r.job), convert(m.Keys, keyFrom)
+	s.Cordoned, s.Workers, s.Banned = names[plan.WorkerID](m.Cordoned), names[plan.WorkerID](m.Workers), m.Banned
+	s.Certified = convert(m.Certified, certifiedFrom)
+	if r.err != nil {
+		return nil, fmt.Errorf("read a snapshot: %w", r.err)
+	}
+	for _, j := range s.Jobs {
+		s.jobs[j.ID] = j
+	}
+	for _, k := range s.Keys {
+		s.keys[keyOf{k.User, k.Name}] = k
+	}
+	return s, nil
+}
+
+func termFrom(m *facts.Term) Term { return Term{Number: plan.Term(m.Number), Facts: m.Facts} }
+
+func keyFrom(m *facts.Key) *Key {
+	return &Key{Name: m.Name, User: m.User, Job: plan.JobID(m.Job), Sum: m.Sum, Gone: plan.Time(m.Gone)}
+}
+
+func certifiedFrom(m *facts.Certified) Certified {
+	return Certified{Worker: plan.WorkerID(m.Worker), Certificate: m.Certificate}
+}
+
+func pausesFrom(m *facts.Pauses) Pauses {
+	return Pauses{Past: plan.Duration(m.GetPast()), Since: plan.Time(m.GetSince())}
+}
+
+// restorer converts the parts of a snapshot that can be malformed. If one is, it sets err, and its
+// results must not be used.
+type restorer struct{ err error }
+
+func (r *restorer) job(m *facts.Job) *Job {
+	if m.Settings == nil || m.Letters == nil {
+		r.err = fmt.Errorf("job %d is incomplete", m.Id)
+		return nil
+	}
+	j := &Job{
+		ID:        plan.JobID(m.Id),
+		Key:       m.Key,
+		Settings:  m.Settings,
+		Spec:      m.Spec,
+		PlanOnly:  m.PlanOnly,
+		Uploads:   m.Uploads,
+		Uploading: m.Uploading,
+		Submitted: plan.Time(m.Submitted),
+
+		Phase:       Phase(m.Phase),
+		Paused:      m.Paused,
+		Pauses:      pausesFrom(m.Pauses),
+		Ended:       plan.Time(m.Ended),
+		Fault:       m.Fault,
+		Fragments:   int(m.Fragments),
+		Stages:      convert(m.Stages, r.stage),
+		Retries:     m.Retries,
+		Time:        plan.SlotTimeOf(m.Time),
+		Read:        plan.Position(m.Read),
+		ReadOutputs: m.ReadOutputs,
+
+		Skips:   m.Skips,
+		Breaks:  m.Breaks,
+		Letters: *r.stage(m.Letters),
+		Broken:  r.set(m.BrokenBounds),
+		Gone:    r.set(m.GoneBounds),
+
+		Reopened:       plan.Time(m.Reopened),
+		Again:          int(m.Again),
+		Replanned:      int(m.Replanned),
+		RestartedBy:    m.RestartedBy,
+		Resumable:      m.Resumable,
+		Numbered:       m.Numbered,
+		EarlierRetries: m.EarlierRetries,
+		Rested:         plan.Duration(m.Rested),
+		Basis:          m.Basis,
+		Before:         r.before(m.Before),
+	}
+	j.setPlan(m.Plan)
+	return j
+}
+
+func (r *restorer) before(m *facts.Before) *Before {
+	if m == nil {
+		return nil
+	}
+	return &Before{
+		Spec:   m.Spec,
+		Plan:   m.Plan,
+		Stages: convert(m.Stages, r.stage),
+		Gone:   r.set(m.GoneBounds),
+		Width:  plan.Position(m.Width),
+		Breaks: m.Breaks,
+		Ended:  plan.Time(m.Ended),
+		Rested: plan.Duration(m.Rested),
+		Pauses: pausesFrom(m.Pauses),
+	}
+}
+
+func (r *restorer) stage(m *facts.Stage) *Stage {
+	return &Stage{
+		Width:          plan.Position(m.Width),
+		Weight:         m.Weight,
+		Dropped:        m.Dropped,
+		HandedOut:      plan.Position(m.HandedOut),
+		Done:           r.done(m.Done),
+		Apart:          m.Apart,
+		Failed:         failuresFrom(m.Failed),
+		Front:          plan.Position(m.Front),
+		Records:        m.Records,
+		Bytes:          m.Bytes,
+		Most:           plan.Position(m.Most),
+		Largest:        plan.Position(m.Largest),
+		Aside:          r.set(m.AsideBounds),
+		AsideSum:       m.AsideSum,
+		Letters:        r.set(m.LetterBounds),
+		Sum:            m.Sum,
+		Batches:        m.Batches,
+		Merges:         m.Merges,
+		Elapsed:        plan.Duration(m.Elapsed),
+		EarlierBatches: m.EarlierBatches,
+	}
+}
+
+var errColumns = errors.New("the lists that describe its ranges differ in length")
+
+func (r *restorer) done(m *facts.DoneRanges) cut.Spans[*pb.Output] {
+	done, outputs := spansFrom[*pb.Output](r, m.GetBounds()), m.GetOutputs()
+	if len(m.GetHasOutput()) != len(done.List) || count(m.GetHasOutput()) != len(outputs) {
+		r.err = errColumns
+		return done
+	}
+	for i, has := range m.GetHasOutput() {
+		if has {
+			done.List[i].Value, outputs = outputs[0], outputs[1:]
+		}
+	}
+	return done
+}
+
+// count returns the number of true values.
+func count(list []bool) (n int) {
+	for _, is := range list {
+		if is {
+			n++
+		}
+	}
+	return n
+}
+
+func (r *restorer) set(bounds []int64) cut.Set { return cut.Set{Spans: spansFrom[struct{}](r, bounds)} }
+
+// spansFrom undoes boundsOf. The spans have zero values.
+func spansFrom[T any](r *restorer, bounds []int64) (s cut.Spans[T]) {
+	if len(bounds)%2 != 0 {
+		r.err = errColumns
+	}
+	s.List = make([]cut.Span[T], len(bounds)/2)
+	for i := range s.List {
+		x := &s.List[i]
+		x.From, x.To = plan.Position(bounds[2*i]), plan.Position(bounds[2*i+1])
+		s.Size += x.To - x.From
+	}
+	return s
+}
+
+func failuresFrom(list []*facts.FailedRange) (s cut.Spans[Failure]) {
+	for _, m := range list {
+		f := Failure{Spent: m.Spent, Reported: convert(m.Reported, plan.FenceOf), Class: m.Class, Detail: m.Detail}
+		s.Put(plan.Position(m.From), plan.Position(m.To), f)
+	}
+	return s
+}

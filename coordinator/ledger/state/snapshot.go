@@ -1,0 +1,175 @@
+package state
+
+import (
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// Snapshot encodes the whole state as a facts.Snapshot. Equal states give equal bytes.
+func (s *State) Snapshot() []byte { return s.Freeze()() }
+
+// Freeze returns a function that encodes the state as it is now. Another goroutine may call that
+// function while facts are applied. Freeze copies only what facts change in place: plans, outputs
+// and specs are shared, so its cost doesn't depend on their sizes.
+func (s *State) Freeze() (snapshot func() []byte) {
+	m := &facts.Snapshot{
+		Facts:     s.Facts,
+		Terms:     convert(s.Terms, Term.stored),
+		LastJob:   uint64(s.LastJob),
+		Jobs:      convert(s.Jobs, (*Job).stored),
+		Keys:      convert(s.Keys, (*Key).stored),
+		Cordoned:  names[string](s.Cordoned),
+		Workers:   names[string](s.Workers),
+		Banned:    names[string](s.Banned),
+		Certified: convert(s.Certified, Certified.stored),
+	}
+	return func() []byte { return plan.Marshal(m) }
+}
+
+func (t Term) stored() *facts.Term { return &facts.Term{Number: uint64(t.Number), Facts: t.Facts} }
+
+func (k *Key) stored() *facts.Key {
+	return &facts.Key{Name: k.Name, User: k.User, Job: uint64(k.Job), Sum: k.Sum, Gone: int64(k.Gone)}
+}
+
+func (c Certified) stored() *facts.Certified {
+	return &facts.Certified{Worker: string(c.Worker), Certificate: c.Certificate}
+}
+
+func (j *Job) stored() *facts.Job {
+	return &facts.Job{
+		Id:        uint64(j.ID),
+		Key:       j.Key,
+		Settings:  j.Settings,
+		Spec:      j.Spec,
+		PlanOnly:  j.PlanOnly,
+		Uploads:   j.Uploads,
+		Uploading: j.Uploading,
+		Submitted: int64(j.Submitted),
+
+		Phase:       pb.JobState(j.Phase),
+		Paused:      j.Paused,
+		Pauses:      j.Pauses.stored(),
+		Ended:       int64(j.Ended),
+		Fault:       j.Fault,
+		Plan:        j.Plan,
+		Fragments:   int64(j.Fragments),
+		Stages:      convert(j.Stages, (*Stage).stored),
+		Retries:     j.Retries,
+		Time:        j.Time.Proto(),
+		Read:        int64(j.Read),
+		ReadOutputs: j.ReadOutputs,
+
+		Skips:        j.Skips,
+		Breaks:       j.Breaks,
+		Letters:      j.Letters.stored(),
+		BrokenBounds: boundsOf(j.Broken.Spans),
+		GoneBounds:   boundsOf(j.Gone.Spans),
+
+		Reopened:       int64(j.Reopened),
+		Again:          int64(j.Again),
+		Replanned:      int64(j.Replanned),
+		RestartedBy:    j.RestartedBy,
+		Resumable:      j.Resumable,
+		Numbered:       j.Numbered,
+		EarlierRetries: j.EarlierRetries,
+		Rested:         int64(j.Rested),
+		Basis:          j.Basis,
+		Before:         j.Before.stored(),
+	}
+}
+
+func (p Pauses) stored() *facts.Pauses {
+	return &facts.Pauses{Past: int64(p.Past), Since: int64(p.Since)}
+}
+
+func (b *Before) stored() *facts.Before {
+	if b == nil {
+		return nil
+	}
+	return &facts.Before{
+		Spec:       b.Spec,
+		Plan:       b.Plan,
+		Stages:     convert(b.Stages, (*Stage).stored),
+		GoneBounds: boundsOf(b.Gone.Spans),
+		Width:      int64(b.Width),
+		Breaks:     b.Breaks,
+		Ended:      int64(b.Ended),
+		Rested:     int64(b.Rested),
+		Pauses:     b.Pauses.stored(),
+	}
+}
+
+func (g *Stage) stored() *facts.Stage {
+	return &facts.Stage{
+		Width:          int64(g.Width),
+		Weight:         g.Weight,
+		Dropped:        g.Dropped,
+		HandedOut:      int64(g.HandedOut),
+		Done:           storedDone(g.Done),
+		Apart:          g.Apart,
+		Failed:         convert(g.Failed.List, storedFailure),
+		Front:          int64(g.Front),
+		Records:        g.Records,
+		Bytes:          g.Bytes,
+		Most:           int64(g.Most),
+		Largest:        int64(g.Largest),
+		AsideBounds:    boundsOf(g.Aside.Spans),
+		AsideSum:       proto.CloneOf(g.AsideSum),
+		LetterBounds:   boundsOf(g.Letters.Spans),
+		Sum:            proto.CloneOf(g.Sum),
+		Batches:        g.Batches,
+		Merges:         g.Merges,
+		Elapsed:        int64(g.Elapsed),
+		EarlierBatches: g.EarlierBatches,
+	}
+}
+
+func storedDone(done cut.Spans[*pb.Output]) *facts.DoneRanges {
+	n := len(done.List)
+	m := &facts.DoneRanges{Bounds: boundsOf(done), HasOutput: make([]bool, n), Outputs: make([]*pb.Output, 0, n)}
+	for i, x := range done.List {
+		if x.Value != nil {
+			m.HasOutput[i], m.Outputs = true, append(m.Outputs, x.Value)
+		}
+	}
+	return m
+}
+
+func storedFailure(x cut.Span[Failure]) *facts.FailedRange {
+	f := x.Value
+	return &facts.FailedRange{
+		From: int64(x.From), To: int64(x.To),
+		Spent: f.Spent, Reported: convert(f.Reported, plan.Fence.Proto), Class: f.Class, Detail: f.Detail,
+	}
+}
+
+// boundsOf returns From and To of each span.
+func boundsOf[T any](s cut.Spans[T]) []int64 {
+	bounds := make([]int64, 0, 2*len(s.List))
+	for _, x := range s.List {
+		bounds = append(bounds, int64(x.From), int64(x.To))
+	}
+	return bounds
+}
+
+// convert returns a new list with f of each item.
+func convert[From, To any](list []From, f func(From) To) []To {
+	if len(list) == 0 {
+		return nil
+	}
+	converted := make([]To, len(list))
+	for i, item := range list {
+		converted[i] = f(item)
+	}
+	return converted
+}
+
+// names copies a list of names to another string type.
+func names[To, From ~string](list []From) []To {
+	return convert(list, func(name From) To { return To(name) })
+}

@@ -1,0 +1,205 @@
+package state
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// unstored lists the fields that a snapshot leaves out. Restore computes them, except for released,
+// which matters only directly after a fact.
+var unstored = []string{"State.jobs", "State.keys", "Job.planBytes", "Job.released"}
+
+// If this test fails for a new field, add the field to snapshot.proto, snapshot.go and restore.go.
+func TestASnapshotStoresEveryField(t *testing.T) {
+	for seed := range uint64(20) { // enough to notice two flags that are mixed up
+		want := New()
+		fill(t, rand.New(rand.NewPCG(seed, 0)), reflect.ValueOf(want).Elem())
+		got, err := Restore(want.Snapshot())
+		if err != nil {
+			t.Fatal(err)
+		}
+		if compare(t, "State", reflect.ValueOf(got), reflect.ValueOf(want)); t.Failed() {
+			return
+		}
+	}
+}
+
+// storedFields returns the indexes of a struct's fields that are not in unstored.
+func storedFields(t *testing.T, of reflect.Type) (indexes []int) {
+	for i := range of.NumField() {
+		field := of.Field(i)
+		switch name := of.Name() + "." + field.Name; {
+		case field.IsExported():
+			indexes = append(indexes, i)
+		case !slices.Contains(unstored, name):
+			t.Fatalf("%s is not exported: export and store it, or list it in unstored", name)
+		}
+	}
+	return indexes
+}
+
+// fill sets a value and everything within it at random.
+func fill(t *testing.T, r *rand.Rand, v reflect.Value) {
+	switch v.Kind() {
+	case reflect.Bool:
+		v.SetBool(r.IntN(2) == 0)
+	case reflect.String:
+		v.SetString(fmt.Sprint(r.Uint32()))
+	case reflect.Int, reflect.Int32, reflect.Int64:
+		v.SetInt(r.Int64())
+	case reflect.Uint8, reflect.Uint32, reflect.Uint64:
+		v.SetUint(r.Uint64())
+	case reflect.Slice:
+		v.Set(reflect.MakeSlice(v.Type(), 2, 2))
+		fill(t, r, v.Index(0))
+		fill(t, r, v.Index(1))
+	case reflect.Pointer:
+		v.Set(reflect.New(v.Type().Elem()))
+		if m, is := v.Interface().(proto.Message); is {
+			fillMessage(t, r, m)
+		} else {
+			fill(t, r, v.Elem())
+		}
+	case reflect.Struct:
+		for _, i := range storedFields(t, v.Type()) {
+			fill(t, r, v.Field(i))
+		}
+		if strings.HasPrefix(v.Type().Name(), "Spans[") {
+			orderSpans(r, v)
+		}
+	default:
+		t.Fatalf("the test can't fill a %s: add a case", v.Type())
+	}
+}
+
+// fillMessage sets one field, because a message is stored as a whole.
+func fillMessage(t *testing.T, r *rand.Rand, m proto.Message) {
+	v := reflect.ValueOf(m).Elem()
+	for i := range v.NumField() {
+		if field := v.Field(i); field.CanSet() && (field.Kind() == reflect.String || field.Kind() == reflect.Int64) {
+			fill(t, r, field)
+			return
+		}
+	}
+	t.Fatalf("the test can't fill a %T: add a case", m)
+}
+
+// orderSpans makes a cut.Spans valid. Some of its values become zero, as for a range without output.
+func orderSpans(r *rand.Rand, spans reflect.Value) {
+	var at, size int64
+	for _, span := range spans.FieldByName("List").Seq2() {
+		from, length := at+r.Int64N(100), 1+r.Int64N(100)
+		at, size = from+length, size+length
+		span.FieldByName("From").SetInt(from)
+		span.FieldByName("To").SetInt(at)
+		if r.IntN(3) == 0 {
+			span.FieldByName("Value").SetZero()
+		}
+	}
+	spans.FieldByName("Size").SetInt(size)
+}
+
+// compare reports each stored field in which two values differ.
+func compare(t *testing.T, path string, got, want reflect.Value) {
+	switch m, isMessage := want.Interface().(proto.Message); {
+	case isMessage:
+		if !proto.Equal(got.Interface().(proto.Message), m) {
+			t.Errorf("%s: got %v, want %v", path, got, want)
+		}
+	case want.Kind() == reflect.Pointer && !got.IsNil():
+		compare(t, path, got.Elem(), want.Elem())
+	case want.Kind() == reflect.Struct:
+		for _, i := range storedFields(t, want.Type()) {
+			compare(t, path+"."+want.Type().Field(i).Name, got.Field(i), want.Field(i))
+		}
+	case want.Kind() == reflect.Slice && got.Len() == want.Len():
+		for i := range want.Len() {
+			compare(t, fmt.Sprintf("%s[%d]", path, i), got.Index(i), want.Index(i))
+		}
+	case want.Kind() == reflect.Slice || !got.Equal(want):
+		t.Errorf("%s: got %v, want %v", path, got, want)
+	}
+}
+
+func TestAMalformedSnapshotIsRefused(t *testing.T) {
+	withLetters := func(g *facts.Stage) *facts.Job { return &facts.Job{Settings: &facts.Settings{}, Letters: g} }
+	for what, job := range map[string]*facts.Job{
+		"no settings":      {Letters: &facts.Stage{}},
+		"no dead letters":  withLetters(nil),
+		"half a range":     withLetters(&facts.Stage{AsideBounds: []int64{1}}),
+		"a missing output": withLetters(&facts.Stage{Done: &facts.DoneRanges{Bounds: []int64{0, 1}, HasOutput: []bool{true}}}),
+		"a missing range":  withLetters(&facts.Stage{Done: &facts.DoneRanges{HasOutput: []bool{true}, Outputs: []*pb.Output{{}}}}),
+	} {
+		if _, err := Restore(plan.Marshal(&facts.Snapshot{Jobs: []*facts.Job{job}})); err == nil {
+			t.Errorf("a job with %s is restored", what)
+		}
+	}
+}
+
+// BenchmarkRestore restores ten million batches that are packed 1,000 to an object, and one
+// million batches with an object each.
+func BenchmarkRestore(b *testing.B) {
+	b.Run("packed", func(b *testing.B) { benchmarkRestore(b, 10_000, 1000) })
+	b.Run("apart", func(b *testing.B) { benchmarkRestore(b, 1_000_000, 1) })
+}
+
+func benchmarkRestore(b *testing.B, objects, batches int64) {
+	s := New()
+	for _, f := range []Fact{&facts.JobAdded{Settings: &facts.Settings{}}, &facts.RangeDone{
+		Range: &pb.Range{Job: 1, To: 1},
+		Plan:  &pb.Plan{Fragments: []*pb.Fragment{{Extent: objects*batches + 1}}, Stages: []*pb.StagePlan{{}}},
+	}} {
+		if err := s.Apply(f); err != nil {
+			b.Fatal(err)
+		}
+	}
+	g := s.Jobs[0].Stages[1]
+	for i := range objects {
+		g.insert(plan.Position(i*batches), plan.Position((i+1)*batches), &pb.Output{
+			Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, Count: batches,
+			Object: fmt.Sprintf("jobs/1/stage-1/0123456789abcdef-1-%d", i), ObjectBytes: 1 << 20,
+		})
+	}
+	snapshot := s.Snapshot()
+	for b.Loop() {
+		if _, err := Restore(snapshot); err != nil {
+			b.Fatal(err)
+		}
+	}
+}
+
+// BenchmarkFreeze compares the part of a snapshot that stops the ledger with the encoding, for
+// 10,000 jobs and a plan of 500,000 files. The simulator checks that frozen states are right.
+func BenchmarkFreeze(b *testing.B) {
+	s := New()
+	for range 10_000 {
+		if err := s.Apply(&facts.JobAdded{Settings: &facts.Settings{}, Spec: make([]byte, 300)}); err != nil {
+			b.Fatal(err)
+		}
+	}
+	files := make([]*pb.Fragment, 500_000)
+	for i := range files {
+		files[i] = &pb.Fragment{Extent: 1000, Path: strings.Repeat("x", 100)}
+	}
+	s.Jobs[0].Plan = &pb.Plan{Fragments: files}
+	b.Run("freeze", func(b *testing.B) {
+		for b.Loop() {
+			s.Freeze()
+		}
+	})
+	b.Run("encode", func(b *testing.B) {
+		for snapshot := s.Freeze(); b.Loop(); {
+			snapshot()
+		}
+	})
+}

@@ -51,9 +51,6 @@ const SkipNotePrefix = "skipped "
 // UniteNotePrefix starts the note about Parquet or Arrow files whose columns differ.
 const UniteNotePrefix = "united files that differ by column name: "
 
-// LettersDroppedNote is the note of a job whose dead letters were all deleted.
-const LettersDroppedNote = "the dead letters were dropped"
-
 // RestartNotePrefix starts the note of a job that has restarted.
 const RestartNotePrefix = "started again: "
 

@@ -132,9 +132,11 @@ type Job struct {
 	// SubmitJobRequest.finish_by, if the client set it.
 	FinishBy *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
 	// The job has ended, and RetryJob can continue it.
-	Retriable     bool `protobuf:"varint,17,opt,name=retriable,proto3" json:"retriable,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Retriable bool `protobuf:"varint,17,opt,name=retriable,proto3" json:"retriable,omitempty"`
+	// The job had dead letters, and DropDeadLetters has deleted them.
+	DeadLettersDropped bool `protobuf:"varint,18,opt,name=dead_letters_dropped,json=deadLettersDropped,proto3" json:"dead_letters_dropped,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
@@ -282,6 +284,13 @@ func (x *Job) GetFinishBy() *timestamppb.Timestamp {
 func (x *Job) GetRetriable() bool {
 	if x != nil {
 		return x.Retriable
+	}
+	return false
+}
+
+func (x *Job) GetDeadLettersDropped() bool {
+	if x != nil {
+		return x.DeadLettersDropped
 	}
 	return false
 }
@@ -2815,7 +2824,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\x83\x05\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xb5\x05\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -2834,7 +2843,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\fresult_bytes\x18\x0e \x01(\x03R\vresultBytes\x12\x1c\n" +
 	"\tuploading\x18\x0f \x01(\bR\tuploading\x127\n" +
 	"\tfinish_by\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12\x1c\n" +
-	"\tretriable\x18\x11 \x01(\bR\tretriable\"\xd6\x05\n" +
+	"\tretriable\x18\x11 \x01(\bR\tretriable\x120\n" +
+	"\x14dead_letters_dropped\x18\x12 \x01(\bR\x12deadLettersDropped\"\xd6\x05\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +

@@ -44,6 +44,8 @@ func Job(v why.Job, id string) *pb.Job {
 		User:      v.Settings.User,
 		Retriable: v.CanReopen(),
 		Kept:      !v.Settings.Once && !v.PlanOnly && !HasFiles(v.Spec),
+
+		DeadLettersDropped: v.LettersDropped(),
 	}
 	if v.Settings.FinishBy > 0 {
 		j.FinishBy = Timestamp(plan.Time(v.Settings.FinishBy))
@@ -108,7 +110,7 @@ func ranges(v *facts.Fault) string {
 }
 
 // notes returns the reason for a restart, the planner's notes, the workers that can't run the job,
-// whether its dead letters were dropped, and the reason for a cancellation.
+// and the reason for a cancellation.
 func notes(v why.Job) []string {
 	parts := slices.Clip(v.Plan.GetNotes())
 	if v.RestartedBy != nil {
@@ -119,9 +121,6 @@ func notes(v why.Job) []string {
 	}
 	if more := len(v.Unable) - maxUnable; more > 0 {
 		parts = append(parts, fmt.Sprintf("and %d more workers", more))
-	}
-	if v.LettersDropped() {
-		parts = append(parts, api.LettersDroppedNote)
 	}
 	switch {
 	case v.Fault == nil:

@@ -199,7 +199,7 @@ func (conn *connection) noLetters(ctx context.Context, id string) error {
 	switch {
 	case err != nil:
 		return conn.callError(ctx, err)
-	case view.LettersDropped(job):
+	case job.GetDeadLettersDropped():
 		return failed(fmt.Errorf("the dead letters of job %s were dropped", id))
 	}
 	return failed(fmt.Errorf("job %s has set no record aside", id))

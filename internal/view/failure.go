@@ -3,10 +3,8 @@ package view
 import (
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -67,11 +65,8 @@ func RecordPlace(bad *pb.BadRecord) string {
 
 // LettersHint names the command that lists a job's dead letters, or says that they were dropped.
 func LettersHint(job *pb.Job) string {
-	if LettersDropped(job) {
-		return api.LettersDroppedNote
+	if job.GetDeadLettersDropped() {
+		return "the dead letters were dropped"
 	}
 	return "for details, run: millrace dead list " + job.GetId()
 }
-
-// LettersDropped reports whether the job's dead letters are no longer stored.
-func LettersDropped(job *pb.Job) bool { return slices.Contains(job.GetNotes(), api.LettersDroppedNote) }

@@ -23,7 +23,7 @@ func (f *fakeWorker) setAside(l *pb.Lease, n int, records ...string) {
 	o.Class, o.Counters.RecordsSkipped = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, int64(len(records))
 	var frames []byte
 	for i, record := range records {
-		b, err := proto.Marshal(&pb.DeadLetter{File: "a.csv", Offset: int64(n + i), Record: []byte(record), Failure: &pb.Failure{Message: "bad"}})
+		b, err := proto.Marshal(&pb.DeadLetter{File: "a.csv", Offset: int64(n + i), Content: &pb.DeadLetter_Record{Record: record}, Failure: &pb.Failure{Message: "bad"}})
 		f.must(err)
 		frames = output.Append(frames, b)
 	}

@@ -2623,8 +2623,8 @@ type LogEntry struct {
 	Batch uint64 `protobuf:"varint,4,opt,name=batch,proto3" json:"batch,omitempty"`
 	// The number of the attempt, from 1.
 	Attempt uint32 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// Whole lines. A program's last line may lack its newline.
-	Text          []byte `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
+	// Whole lines. A program's last line may lack its newline. U+FFFD replaces invalid UTF-8.
+	Text          string `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2694,11 +2694,11 @@ func (x *LogEntry) GetAttempt() uint32 {
 	return 0
 }
 
-func (x *LogEntry) GetText() []byte {
+func (x *LogEntry) GetText() string {
 	if x != nil {
 		return x.Text
 	}
-	return nil
+	return ""
 }
 
 // Place is a range of positions in a file.
@@ -2994,7 +2994,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05stage\x18\x03 \x01(\tR\x05stage\x12\x14\n" +
 	"\x05batch\x18\x04 \x01(\x04R\x05batch\x12\x18\n" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x12\n" +
-	"\x04text\x18\x06 \x01(\fR\x04text\"?\n" +
+	"\x04text\x18\x06 \x01(\tR\x04text\"?\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +

@@ -1328,7 +1328,12 @@ type DeadLetter struct {
 	// The record's offset in the file, in the file's Unit; -1 if unknown.
 	Offset int64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The record's original bytes, or a row as JSON; truncated to 1 MiB.
-	Record []byte `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
+	//
+	// Types that are valid to be assigned to Content:
+	//
+	//	*DeadLetter_Record
+	//	*DeadLetter_BinaryRecord
+	Content isDeadLetter_Content `protobuf_oneof:"content"`
 	// The record's full size.
 	RecordBytes int64 `protobuf:"varint,4,opt,name=record_bytes,json=recordBytes,proto3" json:"record_bytes,omitempty"`
 	// The parse error, or the failure that the record caused in the stage.
@@ -1389,9 +1394,27 @@ func (x *DeadLetter) GetOffset() int64 {
 	return 0
 }
 
-func (x *DeadLetter) GetRecord() []byte {
+func (x *DeadLetter) GetContent() isDeadLetter_Content {
 	if x != nil {
-		return x.Record
+		return x.Content
+	}
+	return nil
+}
+
+func (x *DeadLetter) GetRecord() string {
+	if x != nil {
+		if x, ok := x.Content.(*DeadLetter_Record); ok {
+			return x.Record
+		}
+	}
+	return ""
+}
+
+func (x *DeadLetter) GetBinaryRecord() []byte {
+	if x != nil {
+		if x, ok := x.Content.(*DeadLetter_BinaryRecord); ok {
+			return x.BinaryRecord
+		}
 	}
 	return nil
 }
@@ -1437,6 +1460,24 @@ func (x *DeadLetter) GetAttempt() uint32 {
 	}
 	return 0
 }
+
+type isDeadLetter_Content interface {
+	isDeadLetter_Content()
+}
+
+type DeadLetter_Record struct {
+	// The record, if it is valid UTF-8.
+	Record string `protobuf:"bytes,3,opt,name=record,proto3,oneof"`
+}
+
+type DeadLetter_BinaryRecord struct {
+	// The record, if it is not valid UTF-8.
+	BinaryRecord []byte `protobuf:"bytes,10,opt,name=binary_record,json=binaryRecord,proto3,oneof"`
+}
+
+func (*DeadLetter_Record) isDeadLetter_Content() {}
+
+func (*DeadLetter_BinaryRecord) isDeadLetter_Content() {}
 
 // Counters are the totals of one attempt. A job's counters are the sum over its winning attempts.
 type Counters struct {
@@ -2709,18 +2750,21 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x16\n" +
 	"\x06record\x18\x03 \x01(\tR\x06record\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\"\x99\x02\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xcd\x02\n" +
 	"\n" +
 	"DeadLetter\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x16\n" +
-	"\x06record\x18\x03 \x01(\fR\x06record\x12!\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x18\n" +
+	"\x06record\x18\x03 \x01(\tH\x00R\x06record\x12%\n" +
+	"\rbinary_record\x18\n" +
+	" \x01(\fH\x00R\fbinaryRecord\x12!\n" +
 	"\frecord_bytes\x18\x04 \x01(\x03R\vrecordBytes\x12.\n" +
 	"\afailure\x18\x05 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1a\n" +
 	"\battempts\x18\x06 \x01(\rR\battempts\x12(\n" +
 	"\x05range\x18\a \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05batch\x18\b \x01(\rR\x05batch\x12\x18\n" +
-	"\aattempt\x18\t \x01(\rR\aattempt\"\xa1\x02\n" +
+	"\aattempt\x18\t \x01(\rR\aattemptB\t\n" +
+	"\acontent\"\xa1\x02\n" +
 	"\bCounters\x12\x1d\n" +
 	"\n" +
 	"records_in\x18\x01 \x01(\x03R\trecordsIn\x12\x19\n" +
@@ -2988,6 +3032,10 @@ func file_millrace_v1_session_proto_init() {
 	}
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
+	file_millrace_v1_session_proto_msgTypes[12].OneofWrappers = []any{
+		(*DeadLetter_Record)(nil),
+		(*DeadLetter_BinaryRecord)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -5,7 +5,6 @@ package main_test
 import (
 	"bufio"
 	"bytes"
-	"encoding/json"
 	"fmt"
 	"os"
 	"os/exec"
@@ -16,6 +15,11 @@ import (
 	"syscall"
 	"time"
 
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store/storetest"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -86,38 +90,7 @@ func (c *cluster) startProgram(program, name string, flags ...string) *process {
 // attached waits until the coordinator has heard of a worker's process.
 func (c *cluster) attached(name string) {
 	c.Helper()
-	c.eventually("worker "+name+" is ready", func() bool { return c.worker(name).State == "ready" })
-}
-
-// worker is what `workers --json` tells of one of them.
-type workerLine struct {
-	Name    string            `json:"name"`
-	State   string            `json:"state"`
-	Reason  string            `json:"reason"`
-	Session string            `json:"session"`
-	Gossip  string            `json:"gossip"`
-	Slots   int               `json:"slots"`
-	Labels  map[string]string `json:"labels"`
-}
-
-func (c *cluster) workers() []workerLine {
-	c.Helper()
-	var all []workerLine
-	got := c.run("workers", "--json")
-	if err := json.Unmarshal([]byte(got.stdout), &all); err != nil {
-		c.Fatalf("workers: %v\n%+v", err, got)
-	}
-	return all
-}
-
-func (c *cluster) worker(name string) workerLine {
-	c.Helper()
-	for _, w := range c.workers() {
-		if w.Name == name {
-			return w
-		}
-	}
-	return workerLine{}
+	c.eventually("worker "+name+" is ready", func() bool { return c.workerState(name) == "ready" })
 }
 
 // eventually waits for what no process says of itself.
@@ -171,37 +144,51 @@ func (c *cluster) begin(args ...string) string {
 	return strings.TrimSpace(got.stdout)
 }
 
-// jobLine is what `get --json` tells, as far as it is looked at.
-type jobLine struct {
-	State   string   `json:"state"`
-	User    string   `json:"user"`
-	Batches int64    `json:"batches"`
-	Running int64    `json:"batches_running"`
-	Retries int64    `json:"retries"`
-	Records int64    `json:"records_in"`
-	Out     int64    `json:"records_out"`
-	Waiting []string `json:"waiting"`
-	Failure *struct {
-		Message string `json:"message"`
-		Class   string `json:"class"`
-	} `json:"failure"`
+// decode runs a command with --json, and parses the protocol message that it prints.
+func (c *cluster) decode(into proto.Message, args ...string) {
+	c.Helper()
+	got := c.run(append(args, "--json")...)
+	if err := protojson.Unmarshal([]byte(got.stdout), into); err != nil {
+		c.Fatalf("%v: %v\n%+v", args, err, got)
+	}
 }
 
-func (c *cluster) job(id string) jobLine {
+// worker returns a worker's status, or nil if the coordinator doesn't know it.
+func (c *cluster) worker(name string) *pb.Worker {
 	c.Helper()
-	var j jobLine
-	got := c.run("get", id, "--json")
-	if err := json.Unmarshal([]byte(got.stdout), &j); err != nil {
-		c.Fatalf("get: %v\n%+v", err, got)
+	list := &pb.ListWorkersResponse{}
+	c.decode(list, "workers")
+	for _, w := range list.GetWorkers() {
+		if w.GetName() == name {
+			return w
+		}
 	}
-	return j
+	return nil
+}
+
+// workerState returns a worker's state as the table of workers shows it.
+func (c *cluster) workerState(name string) string { return api.ShortName(c.worker(name).GetState()) }
+
+func (c *cluster) job(id string) *pb.Job {
+	c.Helper()
+	job := &pb.Job{}
+	c.decode(job, "get", id)
+	return job
+}
+
+// waitReasons returns the reasons why a job's work waits.
+func (c *cluster) waitReasons(id string) string {
+	c.Helper()
+	explained := &pb.ExplainJobResponse{}
+	c.decode(explained, "explain", id)
+	return strings.Join(explained.GetWaiting(), " ")
 }
 
 // ends waits for a job's end, and for the state that it ends in.
 func (c *cluster) ends(id, state string) {
 	c.Helper()
 	c.run("watch", id)
-	if j := c.job(id); j.State != state {
+	if j := c.job(id); api.ShortName(j.GetState()) != state {
 		c.Errorf("job %s is %s, want %s: %+v\n%s", id, j.State, state, j, c.logs())
 	}
 }

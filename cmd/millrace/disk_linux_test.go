@@ -6,6 +6,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/millrace/millrace/api"
 )
 
 // small mounts a file system that is soon full.
@@ -106,7 +108,7 @@ func TestFullStore(t *testing.T) {
 	for {
 		id := c.begin(much...)
 		c.run("watch", id)
-		if j := c.job(id); j.State != "done" {
+		if j := c.job(id); api.ShortName(j.GetState()) != "done" {
 			if j.Failure == nil || !strings.Contains(j.Failure.Message, "no space") && !strings.Contains(j.Failure.Message, "no room") {
 				t.Fatalf("it is %+v", j)
 			}

@@ -7,6 +7,9 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // asking is a cluster of so many workers, w1 and so on, whose function `ask`
@@ -63,7 +66,7 @@ func TestKilledWorker(t *testing.T) {
 			}
 			held["w2"].pass()
 			lost := g.next()
-			c.eventually("the first batch is done", func() bool { return c.job(id).Batches == 1 })
+			c.eventually("the first batch is done", func() bool { return c.job(id).GetStats().GetBatchesDone() == 1 })
 			c.members["w2"].kill()
 			held["w1"].pass()
 			held["w3"].pass()
@@ -71,7 +74,7 @@ func TestKilledWorker(t *testing.T) {
 			c.ends(id, "done")
 			c.done(c.run("result", id), c.read("in.txt"))
 			g.ran(lines, lost.line)
-			if j := c.job(id); j.Records != 9 || j.Out != 9 || j.Retries != 0 {
+			if j := c.job(id); j.GetStats().GetCounters().GetRecordsIn() != 9 || j.GetStats().GetCounters().GetRecordsOut() != 9 || j.GetStats().GetRetries() != 0 {
 				t.Errorf("counted %+v", j)
 			}
 		})
@@ -105,7 +108,7 @@ func TestTerminatedWorker(t *testing.T) {
 	}
 	leaver := c.members["w1"]
 	c.signal(leaver.cmd, syscall.SIGTERM)
-	c.eventually("w1 drains", func() bool { return c.worker("w1").State == "draining" })
+	c.eventually("w1 drains", func() bool { return c.workerState("w1") == "draining" })
 	held["w2"].pass()
 	for range 3 {
 		if q := g.next(); q.worker != "w2" {
@@ -119,7 +122,7 @@ func TestTerminatedWorker(t *testing.T) {
 	g.opens()
 	c.has(id, "line", 8)
 	g.ran(numbered("line", 8))
-	if j := c.job(id); j.Retries != 0 {
+	if j := c.job(id); j.GetStats().GetRetries() != 0 {
 		t.Errorf("counted %+v", j)
 	}
 }
@@ -131,7 +134,7 @@ func TestTerminatedTwice(t *testing.T) {
 	held := g.next()
 	leaver := c.members["w1"]
 	c.signal(leaver.cmd, syscall.SIGTERM)
-	c.eventually("w1 drains", func() bool { return c.worker("w1").State == "draining" })
+	c.eventually("w1 drains", func() bool { return c.workerState("w1") == "draining" })
 	c.signal(leaver.cmd, syscall.SIGTERM)
 	c.exits(leaver, 143)
 	c.start("w2")
@@ -153,7 +156,7 @@ func TestOperatorsEmptyWorkers(t *testing.T) {
 		held[q.worker] = q
 	}
 	c.done(outcome{status: c.run("cordon", "w1").status}, "")
-	if w := c.worker("w1"); w.State != "cordoned" {
+	if w := c.worker("w1"); api.ShortName(w.GetState()) != "cordoned" {
 		t.Errorf("%+v", w)
 	}
 	c.done(outcome{status: c.run("drain", "--label", "rack=7").status}, "")
@@ -161,7 +164,7 @@ func TestOperatorsEmptyWorkers(t *testing.T) {
 	c.exits(c.members["rack-1"], 0)
 	held["w1"].pass()
 	c.eventually("the job waits", func() bool {
-		return strings.Contains(strings.Join(c.job(id).Waiting, " "), "cordoned")
+		return strings.Contains(c.waitReasons(id), "cordoned")
 	})
 	c.done(outcome{status: c.run("uncordon", "w1").status}, "")
 	if q := g.next(); q.worker != "w1" {
@@ -184,7 +187,7 @@ func TestCordonOutlivesTheWorker(t *testing.T) {
 	c.start("w1")
 	c.eventually("the new w1 is cordoned", func() bool {
 		w := c.worker("w1")
-		return w.State == "cordoned" && w.Session == "alive"
+		return api.ShortName(w.GetState()) == "cordoned" && w.GetSessionOpinion() == pb.SessionOpinion_SESSION_OPINION_ALIVE
 	})
 }
 
@@ -216,7 +219,7 @@ func TestSleepingWorker(t *testing.T) {
 	g.opens()
 	c.has(id, "line", 6)
 	g.ran(numbered("line", 6), held["w1"].line)
-	if j := c.job(id); j.Records != 6 {
+	if j := c.job(id); j.GetStats().GetCounters().GetRecordsIn() != 6 {
 		t.Errorf("counted %+v", j)
 	}
 
@@ -232,7 +235,7 @@ func TestWorkerThatFailsEverything(t *testing.T) {
 	c, g := asking(t, 2)
 	id := c.asks("line", 40)
 	failed := 0
-	for c.worker("w1").State != "quarantined" {
+	for c.workerState("w1") != "quarantined" {
 		q := g.next()
 		if q.worker == "w1" {
 			failed++
@@ -268,7 +271,7 @@ func TestWorkerWithoutTheProgram(t *testing.T) {
 	id := c.begin("--command", "wc -l", "in")
 	c.ends(id, "done")
 	c.done(c.run("result", id), want)
-	if j := c.job(id); j.Retries != 0 || c.worker("bare").State != "ready" {
+	if j := c.job(id); j.GetStats().GetRetries() != 0 || c.workerState("bare") != "ready" {
 		t.Errorf("%+v, %+v", j, c.worker("bare"))
 	}
 }
@@ -297,7 +300,7 @@ func TestCoordinatorRestarts(t *testing.T) {
 	if again := c.begin("--key", "nightly", "--function", "same", "ended.txt"); again != ended {
 		t.Errorf("the key has job %s now, and had %s", again, ended)
 	}
-	c.eventually("w3 is still cordoned", func() bool { return c.worker("w3").State == "cordoned" })
+	c.eventually("w3 is still cordoned", func() bool { return c.workerState("w3") == "cordoned" })
 }
 
 // The coordinator comes back elsewhere with its store, and is found.

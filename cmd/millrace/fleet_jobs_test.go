@@ -98,7 +98,7 @@ func TestFleetRunsJobsTogether(t *testing.T) {
 	for id, want := range ids {
 		w.done(c.run("result", id), want)
 	}
-	if got := c.run("list", "--json"); strings.Count(got.stdout, `"done"`) != 6 {
+	if got := c.run("list", "--json"); strings.Count(got.stdout, `"JOB_STATE_DONE"`) != 6 {
 		t.Errorf("%+v", got)
 	}
 }

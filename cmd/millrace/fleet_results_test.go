@@ -60,7 +60,7 @@ func TestNextStageOutlivesWorkers(t *testing.T) {
 	}
 	held["w1"].pass()
 	lost := g.next()
-	c.eventually("the first batch is done", func() bool { return c.job(id).Batches == 1 })
+	c.eventually("the first batch is done", func() bool { return c.job(id).GetStats().GetBatchesDone() == 1 })
 	c.members["w1"].kill()
 	held["w2"].pass()
 	g.opens()
@@ -92,7 +92,7 @@ func TestManyOutputsOnManyWorkers(t *testing.T) {
 	id := c.begin("--function", "same", "--batch-records", "1", name)
 	c.ends(id, "done")
 	c.done(c.run("result", id), c.read(name))
-	if j := c.job(id); j.Batches != 3000 {
+	if j := c.job(id); j.GetStats().GetBatchesDone() != 3000 {
 		t.Errorf("%+v", j)
 	}
 }

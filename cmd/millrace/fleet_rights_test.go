@@ -19,8 +19,8 @@ func TestMissingFunctionIsAwaited(t *testing.T) {
 		got := c.run("explain", id)
 		return strings.Contains(got.stdout, "function:same")
 	})
-	if j := c.job(id); !strings.Contains(strings.Join(j.Waiting, " "), "function:same") {
-		t.Errorf("get does not say why it waits: %+v", j)
+	if got := c.run("get", id); !strings.Contains(got.stdout, "function:same") {
+		t.Errorf("get does not say why it waits: %+v", got)
 	}
 	c.start("own")
 	c.has(id, "line", 4)
@@ -39,7 +39,7 @@ func TestLabels(t *testing.T) {
 	})
 	c.start("night", "--label", "pool=night", "--zone", "here")
 	c.has(id, "line", 3)
-	if w := c.worker("night"); w.Labels["pool"] != "night" {
+	if w := c.worker("night"); w.GetLabels()["pool"] != "night" {
 		t.Errorf("%+v", w)
 	}
 }

@@ -19,7 +19,7 @@ func secured(t *testing.T, flags ...string) *cluster {
 	c.hideStore()
 	c.startProgram(functions, "w1", append(certificate("worker"), "--data-root", c.dir)...)
 	c.eventually("the worker is ready", func() bool {
-		return strings.Contains(c.as("client", "workers", "--json").stdout, `"ready"`)
+		return strings.Contains(c.as("client", "workers", "--json").stdout, `"WORKER_STATE_READY"`)
 	})
 	return c
 }

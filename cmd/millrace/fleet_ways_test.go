@@ -73,7 +73,7 @@ func TestLostOutputFile(t *testing.T) {
 	id := c.begin("--function", "ask", "--batch-records", "1", "--output", "out", c.lines("line", 2))
 	g.next().pass()
 	last := g.next()
-	c.eventually("the first file is written", func() bool { return c.job(id).Batches == 1 })
+	c.eventually("the first file is written", func() bool { return c.job(id).GetStats().GetBatchesDone() == 1 })
 	for _, path := range c.find(".") {
 		if text, _ := os.ReadFile(path); string(text) == "line 000\n" {
 			if err := os.Remove(path); err != nil {
@@ -109,8 +109,8 @@ func TestJobsUnderControl(t *testing.T) {
 	c.done(outcome{status: c.run("pause", id).status}, "")
 	g.opens()
 	held.pass()
-	c.eventually("nothing runs", func() bool { return c.job(id).Running == 0 })
-	if j := c.job(id); j.Batches < 1 || j.Batches > 8 {
+	c.eventually("nothing runs", func() bool { return c.job(id).GetStats().GetBatchesRunning() == 0 })
+	if j := c.job(id); j.GetStats().GetBatchesDone() < 1 || j.GetStats().GetBatchesDone() > 8 {
 		t.Errorf("paused with %+v", j)
 	}
 	c.done(outcome{status: c.run("resume", id).status}, "")
@@ -127,7 +127,9 @@ func TestGossipKeysRotate(t *testing.T) {
 	}
 	fresh := strings.TrimSpace(c.read("other/gossip.key"))
 	ready := func(n int) func() bool {
-		return func() bool { return strings.Count(c.as("client", "workers", "--json").stdout, `"ready"`) == n }
+		return func() bool {
+			return strings.Count(c.as("client", "workers", "--json").stdout, `"WORKER_STATE_READY"`) == n
+		}
 	}
 	for i, keys := range []string{old + "\n" + fresh, fresh + "\n" + old, fresh} {
 		c.write("pki/next.key", keys+"\n")

@@ -1,11 +1,12 @@
 package main_test
 
 import (
-	"encoding/json"
 	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // These tests run a fleet over a network of their own, and spoil it. They need
@@ -90,7 +91,7 @@ func TestCutOffWorker(t *testing.T) {
 			s.opens()
 			s.has(id, "line", 12)
 			s.has(more, "more", 12)
-			if j := s.job(id); j.Records != 12 || j.Out != 12 {
+			if j := s.job(id); j.GetStats().GetCounters().GetRecordsIn() != 12 || j.GetStats().GetCounters().GetRecordsOut() != 12 {
 				t.Errorf("counted %+v", j)
 			}
 		})
@@ -128,20 +129,8 @@ func (s *spread) comesBack(worker, lines string) {
 // holds is how many leases a worker has, as the coordinator sees it.
 func (s *spread) holds(name string) int {
 	s.cluster.Helper()
-	var all []struct {
-		Name             string
-		Running, Waiting int
-	}
-	got := s.run("workers", "--json")
-	if err := json.Unmarshal([]byte(got.stdout), &all); err != nil {
-		s.cluster.Fatalf("workers: %v\n%+v", err, got)
-	}
-	for _, w := range all {
-		if w.Name == name {
-			return w.Running + w.Waiting
-		}
-	}
-	return 0
+	w := s.worker(name)
+	return int(w.GetRunning() + w.GetWaiting())
 }
 
 // Over a network that loses every fifth packet and is slow, a job that is cut by
@@ -161,7 +150,7 @@ func TestBadNetwork(t *testing.T) {
 	if a, b := s.written("quiet"), s.written("bad"); len(a) != 12 || !slices.Equal(a, b) {
 		t.Errorf("it wrote %q, and then %q", a, b)
 	}
-	if j := s.job(bad); j.Records != 60 || j.Out != 60 {
+	if j := s.job(bad); j.GetStats().GetCounters().GetRecordsIn() != 60 || j.GetStats().GetCounters().GetRecordsOut() != 60 {
 		t.Errorf("counted %+v", j)
 	}
 }
@@ -185,7 +174,7 @@ func TestWorkersApart(t *testing.T) {
 	if got := s.written("out"); len(got) != 1 || got[0] != strings.Join(numbered("line", 12), "\n")+"\n" {
 		t.Errorf("it wrote %q", got)
 	}
-	if j := s.job(id); j.Records != 12 || j.Out != 12 {
+	if j := s.job(id); j.GetStats().GetCounters().GetRecordsIn() != 12 || j.GetStats().GetCounters().GetRecordsOut() != 12 {
 		t.Errorf("counted %+v", j)
 	}
 }
@@ -204,7 +193,7 @@ func TestWorkerBehindARouter(t *testing.T) {
 	if said := s.members["w2"].said["gossip"]; !strings.HasPrefix(said, address+":") {
 		t.Errorf("it tells others that it gossips at %s, and is at %s", said, address)
 	}
-	s.eventually("gossip of w2 is alive", func() bool { return s.worker("w2").Gossip == "alive" })
+	s.eventually("gossip of w2 is alive", func() bool { return s.worker("w2").GetGossipOpinion() == pb.GossipOpinion_GOSSIP_OPINION_ALIVE })
 	id := s.asks("line", 8)
 	held := map[string]*question{}
 	for len(held) < 2 {

@@ -17,7 +17,9 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"google.golang.org/protobuf/encoding/protojson"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -167,11 +169,11 @@ func TestStreamsAreExact(t *testing.T) {
 		comes(query, want)
 	}
 	c.eventually("all windows are told", func() bool {
-		var job struct{ Counters struct{ Late int } }
-		if err := json.Unmarshal([]byte(c.run("get", "--json", windows).stdout), &job); err != nil {
+		job := &pb.Job{}
+		if err := protojson.Unmarshal([]byte(c.run("get", "--json", windows).stdout), job); err != nil {
 			return false
 		}
-		late := job.Counters.Late
+		late := int(job.GetStats().GetCounters().GetCustom()["late"])
 		return asks("SELECT concat(sum(n), ' ', count(*) - count(DISTINCT (t, key))) FROM windows") == fmt.Sprint(n-late, 0) &&
 			(late > 0 || asks("SELECT sum(sum) FROM windows") == fmt.Sprint(sum))
 	})

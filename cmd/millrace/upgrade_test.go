@@ -44,7 +44,7 @@ func TestUpgrade(t *testing.T) {
 	if got.status != 0 {
 		t.Fatalf("submit: %+v", got)
 	}
-	c.eventually("some batches are done", func() bool { return c.job(id).Batches > 5 })
+	c.eventually("some batches are done", func() bool { return c.job(id).GetStats().GetBatchesDone() > 5 })
 
 	heir := c.boss("127.0.0.1:0", "127.0.0.1:0", "--join", c.gossip())
 	c.hears(heir, "another coordinator leads")
@@ -69,7 +69,7 @@ func TestUpgrade(t *testing.T) {
 	}
 	c.ends(id, "done")
 	c.done(c.run("result", id), text.String())
-	if j := c.job(id); j.Records != lines {
-		t.Errorf("%d of %d records were read: %+v", j.Records, lines, j)
+	if j := c.job(id); j.GetStats().GetCounters().GetRecordsIn() != lines {
+		t.Errorf("%d of %d records were read: %+v", j.GetStats().GetCounters().GetRecordsIn(), lines, j)
 	}
 }

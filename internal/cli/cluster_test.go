@@ -12,6 +12,11 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // process is a coordinator or a worker as it runs.
@@ -87,24 +92,9 @@ func (c *cluster) worker(name string, args ...string) *process {
 		"--data-root", c.dir, "--temp-dir", c.temp, "--allow-command", "*", "--sandbox", "auto"}, args...)...)
 	for {
 		for _, known := range c.workers() {
-			if known.Name == name && known.State != "unattached" {
+			if known.Name == name && known.GetState() != pb.WorkerState_WORKER_STATE_UNATTACHED {
 				return p
 			}
-		}
-	}
-}
-
-// workers lists the workers, once none is suspected: one is for a moment that answers late.
-func (c *cluster) workers() []workerJSON {
-	c.Helper()
-	for {
-		var list []workerJSON
-		got := c.ask("workers", "--json")
-		if err := json.Unmarshal([]byte(got.stdout), &list); err != nil {
-			c.Fatalf("%v: %+v", err, got)
-		}
-		if !slices.ContainsFunc(list, func(w workerJSON) bool { return w.State == "suspected" }) {
-			return list
 		}
 	}
 }
@@ -141,19 +131,47 @@ func (c *cluster) submit(args ...string) string {
 	return id
 }
 
-// job is how a job is.
-func (c *cluster) job(id string) jobJSON {
-	c.Helper()
-	var job jobJSON
-	got := c.ask("get", "--json", id)
-	if err := json.Unmarshal([]byte(got.stdout), &job); err != nil {
-		c.Fatalf("%v: %+v", err, got)
+// decode parses a protocol message from JSON.
+func (w *world) decode(text string, into proto.Message) {
+	w.Helper()
+	if err := protojson.Unmarshal([]byte(text), into); err != nil {
+		w.Fatalf("%v: %q", err, text)
 	}
+}
+
+// workers lists the workers. It waits until none is suspected, which a slow worker can be for a moment.
+func (c *cluster) workers() []*pb.Worker {
+	c.Helper()
+	suspected := func(w *pb.Worker) bool { return w.GetState() == pb.WorkerState_WORKER_STATE_SUSPECTED }
+	for {
+		list := &pb.ListWorkersResponse{}
+		c.decode(c.output(c.ask("workers", "--json")), list)
+		if !slices.ContainsFunc(list.GetWorkers(), suspected) {
+			return list.GetWorkers()
+		}
+	}
+}
+
+// jobs lists the jobs, newest first.
+func (c *cluster) jobs() []*pb.Job {
+	c.Helper()
+	list := &pb.ListJobsResponse{}
+	c.decode(c.output(c.ask("list", "--json")), list)
+	return list.GetJobs()
+}
+
+// job returns a job's status.
+func (c *cluster) job(id string) *pb.Job {
+	c.Helper()
+	job := &pb.Job{}
+	c.decode(c.output(c.ask("get", "--json", id)), job)
 	return job
 }
 
-// until asks for a job until it is as wanted.
-func (c *cluster) until(id string, as func(jobJSON) bool) jobJSON {
+func running(j *pb.Job) bool { return j.GetStats().GetBatchesRunning() > 0 }
+
+// until polls a job until the condition holds.
+func (c *cluster) until(id string, as func(*pb.Job) bool) *pb.Job {
 	c.Helper()
 	for {
 		if job := c.job(id); as(job) {
@@ -165,25 +183,12 @@ func (c *cluster) until(id string, as func(jobJSON) bool) jobJSON {
 	}
 }
 
-func running(j jobJSON) bool { return j.BatchesRunning > 0 }
-
 // ofBooks is a cluster of one worker with books.
 func ofBooks(t *testing.T) *cluster {
 	t.Helper()
 	c := place(t, books).cluster()
 	c.worker("w1")
 	return c
-}
-
-// jobs lists the jobs.
-func (c *cluster) jobs() []jobJSON {
-	c.Helper()
-	var list []jobJSON
-	got := c.ask("list", "--json")
-	if err := json.Unmarshal([]byte(got.stdout), &list); err != nil {
-		c.Fatalf("%v: %+v", err, got)
-	}
-	return list
 }
 
 // interrupted runs a process until it has said something on standard error, and
@@ -241,17 +246,11 @@ func (w *world) release(name string) {
 	file.Close()
 }
 
-// golden compares a text with a file of testdata, which -update writes anew.
-func golden(t *testing.T, name, got string) {
-	t.Helper()
-	path := filepath.Join("testdata", name)
-	if *update {
-		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
-			t.Fatal(err)
-		}
+// output returns a command's standard output. It fails the test if the command failed.
+func (c *cluster) output(got outcome) string {
+	c.Helper()
+	if got.status != 0 {
+		c.Fatalf("%+v", got)
 	}
-	want, err := os.ReadFile(path)
-	if err != nil || got != string(want) {
-		t.Errorf("%v; %s is\n%s\nand not\n%s", err, path, got, want)
-	}
+	return strings.TrimSpace(got.stdout)
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -42,7 +43,7 @@ func (a *app) ban(ctx context.Context, conn *connection, name string, cancel boo
 	case err != nil:
 		return conn.callError(ctx, err)
 	case a.json:
-		err = a.printJSONLine(map[string]any{"name": name, "banned": true, "closed": closed})
+		err = a.printJSONLine(&pb.BanResponse{Closed: uint32(closed)})
 	default:
 		err = a.print("%s is banned; %s closed\n", name, view.Count(int64(closed), "connection", "connections"))
 	}
@@ -58,7 +59,7 @@ func (a *app) listBans(ctx context.Context, conn *connection) error {
 		return conn.callError(ctx, err)
 	}
 	if a.json {
-		return a.printJSON(list(names))
+		return a.printJSON(&pb.ListBansResponse{Names: names})
 	}
 	for _, name := range names {
 		if err := a.print("%s\n", view.Plain(name)); err != nil {
@@ -81,7 +82,7 @@ too. After a theft, keep the ban and give the owner a token with another name.`,
 			return conn.callError(ctx, err)
 		}
 		if a.json {
-			return a.printJSONLine(map[string]any{"name": args[0], "banned": false})
+			return a.printJSONLine(&pb.BanResponse{})
 		}
 		return a.print("%s is no longer banned\n", args[0])
 	})

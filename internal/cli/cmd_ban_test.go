@@ -6,15 +6,6 @@ import (
 	"testing"
 )
 
-// output returns what a command printed, which must have succeeded.
-func (c *cluster) output(got outcome) string {
-	c.Helper()
-	if got.status != 0 {
-		c.Fatalf("%+v", got)
-	}
-	return strings.TrimSpace(got.stdout)
-}
-
 func TestListAndCancelByUser(t *testing.T) {
 	c := guarded(t)
 	c.token("anna.token", "--role", "client", "--name", "anna")

@@ -25,9 +25,9 @@ committed. Name the jobs, or select them with --user or --live.`,
 		case *user == "" && cmd.Flags().Changed("user"): // an unset shell variable must not mean everybody
 			return usage("--user is empty: give a name")
 		case *user == "" && !*live:
-			return oneOrMore("which jobs?"+listsJobs)(cmd, ids)
+			return oneOrMore(whichJobs)(cmd, ids)
 		case len(ids) > 0:
-			return usage("give either job identifiers, or --user and --live")
+			return usage("give either job IDs, or --user and --live")
 		}
 		return nil
 	}
@@ -41,13 +41,13 @@ committed. Name the jobs, or select them with --user or --live.`,
 
 func (a *app) cancelJobs(ctx context.Context, conn *connection, ids []string, why string) error {
 	return eachJob(ctx, conn, ids, func(ctx context.Context, conn *connection, id string) error {
-		return a.tellChanged(conn.Cancel(ctx, id, why))
+		return a.printJobState(conn.Cancel(ctx, id, why))
 	})
 }
 
 // cancelLive cancels the live jobs that the caller may cancel: one user's jobs, or all
 // users' jobs if the name is empty. It lists again as long as a list is full.
-func (a *app) cancelLive(ctx context.Context, conn *connection, user, why string) (faults error) {
+func (a *app) cancelLive(ctx context.Context, conn *connection, user, why string) (errs error) {
 	for tried := map[string]bool{}; ; {
 		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true, User: user, Changeable: true})
 		if err != nil {
@@ -63,9 +63,9 @@ func (a *app) cancelLive(ctx context.Context, conn *connection, user, why string
 		if len(tried) == 0 {
 			fmt.Fprintln(a.stderr, "millrace: found no live job that you may cancel")
 		}
-		faults = errors.Join(faults, a.cancelJobs(ctx, conn, ids, why))
+		errs = errors.Join(errs, a.cancelJobs(ctx, conn, ids, why))
 		if len(jobs) < maxListed || len(ids) == 0 {
-			return faults
+			return errs
 		}
 	}
 }

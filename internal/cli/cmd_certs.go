@@ -114,7 +114,7 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return failed(err)
 	}
-	m := &maker{folder: folder, options: o}
+	m := &maker{folder: folder, options: o, made: []string{}}
 	m.authority()
 	if o.name != "" {
 		m.certificate(o.name, o.roles...)
@@ -129,7 +129,7 @@ func (a *app) certs(folder string, o *certsOptions) error {
 		return failed(m.err)
 	}
 	if a.json {
-		return a.printJSON(madeJSON{folder, list(m.made)})
+		return a.printJSON(madeJSON{folder, m.made})
 	}
 	return a.print("%s%s", m.text(), howToUse(folder, o.name))
 }

@@ -62,12 +62,11 @@ func (a *app) tellFaults(faults api.Faults) {
 		}
 		return
 	}
-	if err := a.printJSON(views(faults, toJSON)); err != nil {
+	list := make([]faultJSON, len(faults))
+	for i, f := range faults {
+		list[i] = faultJSON{File: f.File, Line: f.Line, Column: f.Column, Path: f.Path, Problem: f.Problem, Meant: f.Meant}
+	}
+	if err := a.printJSON(list); err != nil {
 		fmt.Fprintf(a.stderr, "millrace: %v\n", err)
 	}
-}
-
-// toJSON is a fault with names for programs.
-func toJSON(f api.Fault) faultJSON {
-	return faultJSON{File: f.File, Line: f.Line, Column: f.Column, Path: f.Path, Problem: f.Problem, Meant: f.Meant}
 }

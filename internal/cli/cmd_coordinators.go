@@ -2,23 +2,14 @@ package cli
 
 import (
 	"context"
-	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/view"
 )
-
-// coordinatorJSON is a coordinator as JSON.
-type coordinatorJSON struct {
-	Address string `json:"address"`
-	State   string `json:"state"`
-	Term    uint64 `json:"term"`
-	Version string `json:"version,omitempty"`
-	Reason  string `json:"reason,omitempty"`
-}
 
 func (a *app) coordinatorsCommand() *cobra.Command {
 	cmd := &cobra.Command{
@@ -32,35 +23,30 @@ func (a *app) coordinatorsCommand() *cobra.Command {
 		Args:    cobra.NoArgs,
 	}
 	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
-		var list []coordinatorJSON
-		t := &view.Table{Columns: []view.Column{{Title: "ADDRESS"}, {Title: "STATE"}, {Title: "TERM", Right: true}, {Title: "VERSION"}, {Title: "WHY"}}}
+		var list []view.Coordinator
 		for address := range strings.SplitSeq(conn.server, ",") {
-			c := describeCoordinator(ctx, address, conn.tls)
-			list = append(list, c)
-			t.Add(c.Address, c.State, strconv.FormatUint(c.Term, 10), c.Version, c.Reason)
+			state, err := describeCoordinator(ctx, address, conn.tls)
+			if err != nil {
+				list = append(list, view.Coordinator{Address: address, Error: transportMessage(err)})
+			} else {
+				list = append(list, view.Coordinator{Address: address, State: state})
+			}
 		}
 		if a.json {
 			return a.printJSON(list)
 		}
-		return t.Write(a.stdout, 0)
+		return view.CoordinatorTable(list).Write(a.stdout, 0)
 	})
 }
 
-// describeCoordinator asks the coordinator at one address.
-func describeCoordinator(ctx context.Context, address string, tls identity.Files) coordinatorJSON {
+// describeCoordinator asks the coordinator at one address for its state.
+func describeCoordinator(ctx context.Context, address string, tls identity.Files) (*pb.DescribeCoordinatorResponse, error) {
 	client, err := dial(address, tls)
 	if err != nil {
-		return coordinatorJSON{address, "unknown", 0, "", err.Error()}
+		return nil, err
 	}
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(ctx, connectWithin)
 	defer cancel()
-	switch c, err := client.DescribeCoordinator(ctx); {
-	case err != nil:
-		return coordinatorJSON{address, "unknown", 0, "", transportMessage(err)}
-	case c.GetLeads():
-		return coordinatorJSON{address, "leader", c.GetTerm(), c.GetVersion(), c.GetReason()}
-	default:
-		return coordinatorJSON{address, "standby", c.GetTerm(), c.GetVersion(), c.GetReason()}
-	}
+	return client.DescribeCoordinator(ctx)
 }

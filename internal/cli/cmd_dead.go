@@ -2,7 +2,6 @@ package cli
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -10,7 +9,6 @@ import (
 	"io"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -46,15 +44,15 @@ func (a *app) deadCommand() *cobra.Command {
 	return cmd
 }
 
-// letters has each of the records taken that a job has set aside, with its number.
-func (conn *connection) letters(ctx context.Context, id string, take func(int, *pb.DeadLetter) error) error {
+// eachLetter calls visit with each of a job's dead letters and its number, from 1.
+func (conn *connection) eachLetter(ctx context.Context, id string, visit func(int, *pb.DeadLetter) error) error {
 	n := 0
 	for letter, err := range conn.DeadLetters(ctx, id) {
 		if err != nil {
 			return conn.callError(ctx, err)
 		}
 		n++
-		if err := take(n, letter); err != nil {
+		if err := visit(n, letter); err != nil {
 			return err
 		}
 	}
@@ -67,71 +65,30 @@ func (a *app) deadListCommand() *cobra.Command {
 		Long: `List the errors of a job's bad records, most frequent first, each with its first
 record. Errors that differ only in numbers, paths or quoted text share a row.
 Pass a record's number to millrace dead show for details. With --json, every
-record is printed as one line of JSON.`,
+record is printed as one line of JSON, in the order of the numbers.`,
 		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
 		Args:    exactlyOne(whichJob),
 	}
 	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if a.json {
-			return conn.letters(ctx, args[0], func(n int, letter *pb.DeadLetter) error { return a.printJSONLine(viewLetter(n, letter)) })
+			return conn.eachLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error { return a.printJSONLine(letter) })
 		}
-		groups, err := conn.alike(ctx, args[0])
+		var groups view.LetterGroups
+		err := conn.eachLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error {
+			groups.Add(letter)
+			return nil
+		})
 		if err != nil {
 			return err
 		}
-		if err := lettersTable(groups).Write(a.stdout, terminalWidth(a.stdout)); err != nil {
+		if err := a.printTable(groups.Table()); err != nil {
 			return err
 		}
-		if len(groups) > 0 && groups[0].count > 1 {
+		if groups.Shared() {
 			fmt.Fprintln(a.stderr, "similar errors share a row, which shows the first of them; --json lists every record")
 		}
 		return nil
 	})
-}
-
-// alike are records of which the same is wrong.
-type alike struct {
-	count, first int64
-	file         string // of the first
-	offset       int64
-	message      string
-}
-
-// alike groups the records that a job has set aside by what is wrong with them.
-func (conn *connection) alike(ctx context.Context, id string) ([]*alike, error) {
-	var groups []*alike
-	known := map[string]*alike{}
-	err := conn.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
-		mark := api.Fingerprint(letter.GetFailure())
-		g := known[mark]
-		if g == nil {
-			line, _, _ := strings.Cut(letter.GetFailure().GetMessage(), "\n")
-			g = &alike{first: int64(n), file: letter.GetFile(), offset: letter.GetOffset(), message: line}
-			known[mark], groups = g, append(groups, g)
-		}
-		g.count++
-		return nil
-	})
-	slices.SortStableFunc(groups, func(a, b *alike) int { return cmp.Compare(b.count, a.count) })
-	return groups, err
-}
-
-func lettersTable(groups []*alike) *view.Table {
-	t := &view.Table{Columns: []view.Column{
-		{Title: "RECORDS", Right: true}, {Title: "FIRST", Right: true}, {Title: "FILE", Optional: 2}, {Title: "AT", Optional: 3, Right: true}, {Title: "WHY"},
-	}}
-	for _, g := range groups {
-		t.Add(view.Grouped(g.count), strconv.FormatInt(g.first, 10), g.file, placeIn(g.offset), g.message)
-	}
-	return t
-}
-
-// placeIn is where a record begins in its file; empty where that is not known.
-func placeIn(offset int64) string {
-	if offset < 0 {
-		return ""
-	}
-	return strconv.FormatInt(offset, 10)
 }
 
 func (a *app) deadShowCommand() *cobra.Command {
@@ -169,13 +126,13 @@ func letterNumber(text string) (int, error) {
 	return number, nil
 }
 
-// errFound ends a search.
+// errFound stops eachLetter at the wanted letter.
 var errFound = errors.New("found")
 
-// letter is the nth record that a job has set aside.
+// letter returns the dead letter with the given number.
 func (conn *connection) letter(ctx context.Context, id string, number int) (found *pb.DeadLetter, err error) {
 	last := 0
-	err = conn.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
+	err = conn.eachLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
 		if last = n; n < number {
 			return nil
 		}
@@ -211,43 +168,9 @@ func (a *app) showLetter(ctx context.Context, conn *connection, id string, numbe
 	case err != nil:
 		return err
 	case a.json:
-		return a.printJSON(viewLetter(number, found))
+		return a.printJSON(found)
 	}
-	return a.print("%s", letterText(found))
-}
-
-// letterText is a letter for people.
-func letterText(letter *pb.DeadLetter) string {
-	var b strings.Builder
-	f := letter.GetFailure()
-	labelled(&b, "file", letter.GetFile())
-	labelled(&b, "at", placeIn(letter.GetOffset()))
-	labelled(&b, "error", strings.TrimSpace(f.GetMessage()))
-	if f.GetExitStatus() > 0 {
-		labelled(&b, "exit", strconv.Itoa(int(f.GetExitStatus())))
-	}
-	labelled(&b, "signal", f.GetSignal())
-	if letter.GetAttempts() > 0 {
-		labelled(&b, "broke", view.Count(int64(letter.GetAttempts()), "attempt", "attempts"))
-	}
-	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
-		fmt.Fprintf(&b, "said\n%s\n", view.Indent(view.PlainLines(detail), "  | "))
-	}
-	labelled(&b, "record", view.Size(letter.GetRecordBytes())+cutNote(letter))
-	fmt.Fprintf(&b, "%s\n", view.Indent(view.PlainLines(string(letter.GetRecord())), "  | "))
-	return b.String()
-}
-
-// isCut says whether only the start of a record was kept.
-func isCut(letter *pb.DeadLetter) bool {
-	return int64(len(letter.GetRecord())) < letter.GetRecordBytes()
-}
-
-func cutNote(letter *pb.DeadLetter) string {
-	if isCut(letter) {
-		return ", truncated"
-	}
-	return ""
+	return a.print("%s", view.Letter(found))
 }
 
 func (a *app) deadExportCommand() *cobra.Command {
@@ -274,8 +197,8 @@ Parquet rows are exported as JSON.`,
 	})
 }
 
-// exportLetters writes the records that a job has set aside. Of one whose end was not
-// kept nothing is written: it would be another record.
+// exportLetters writes the records of a job's dead letters. It skips truncated records, because
+// they could pass for valid ones.
 func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to io.Writer) error {
 	columns, err := a.columnsOf(ctx, conn, id)
 	if err != nil {
@@ -286,14 +209,14 @@ func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to
 		return failed(err)
 	}
 	header, missing := columns.header(), 0
-	err = conn.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
-		if isCut(letter) {
+	err = conn.eachLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
+		if view.IsTruncated(letter) {
 			missing++
-			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (at %s in %s)\n",
-				n, view.Size(letter.GetRecordBytes()-int64(len(letter.GetRecord()))), placeIn(letter.GetOffset()), view.Plain(letter.GetFile()))
+			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (%s)\n",
+				n, view.Size(letter.GetRecordBytes()-int64(len(api.LetterRecord(letter)))), view.Plain(view.RecordPlace(letter)))
 			return nil
 		}
-		line := slices.Concat(header, columns.record(bytes.TrimSuffix(letter.GetRecord(), []byte("\n"))), []byte{columns.dialect.Newline()})
+		line := slices.Concat(header, columns.record(bytes.TrimSuffix(api.LetterRecord(letter), []byte("\n"))), []byte{columns.dialect.Newline()})
 		header = nil
 		if _, err := encoded.Write(line); err != nil {
 			return failed(err)
@@ -318,13 +241,13 @@ type csvColumns struct {
 	names    []string
 }
 
-// columnsOf are the columns of the job's CSV files.
+// columnsOf reads the layout of a job's input files from its plan.
 func (a *app) columnsOf(ctx context.Context, conn *connection, id string) (c csvColumns, err error) {
-	told, err := conn.Explain(ctx, id)
+	explained, err := conn.Explain(ctx, id)
 	if err != nil {
 		return c, conn.callError(ctx, err)
 	}
-	plan := told.GetPlan()
+	plan := explained.GetPlan()
 	c.encoding, c.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
 	if c.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()}); err != nil {
 		return c, failed(err)
@@ -340,7 +263,7 @@ func (a *app) columnsOf(ctx context.Context, conn *connection, id string) (c csv
 	return c, nil
 }
 
-// header is the line that names the columns, below as many as whoever reads it skips.
+// header returns one empty line for each line that the job skips, and then the column names.
 func (c csvColumns) header() []byte {
 	skipped := bytes.Repeat([]byte{c.dialect.Newline()}, c.skip)
 	if c.names == nil {
@@ -349,12 +272,13 @@ func (c csvColumns) header() []byte {
 	return c.dialect.AppendRecord(skipped, c.names)
 }
 
-// record is one as its file has it: functions give back the object that they have got.
+// record returns a record in the format of its file. A function reports a bad CSV row as a JSON
+// object, which becomes a row again.
 func (c csvColumns) record(text []byte) []byte {
 	var object map[string]any
-	numbers := json.NewDecoder(bytes.NewReader(text))
-	numbers.UseNumber()
-	if c.names == nil || !bytes.HasPrefix(text, []byte("{")) || numbers.Decode(&object) != nil {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	decoder.UseNumber()
+	if c.names == nil || !bytes.HasPrefix(text, []byte("{")) || decoder.Decode(&object) != nil {
 		return text
 	}
 	fields := make([]string, len(c.names))

@@ -1,9 +1,9 @@
 package cli
 
 import (
-	"encoding/json"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -88,7 +88,9 @@ func (k *clerk) does(plan *pb.Plan, letters ...*pb.DeadLetter) {
 }
 
 func letter(offset int64, record, message string) *pb.DeadLetter {
-	return &pb.DeadLetter{File: "/a.csv", Offset: offset, Record: []byte(record), RecordBytes: int64(len(record)), Failure: &pb.Failure{Message: message}}
+	l := &pb.DeadLetter{File: "/a.csv", Offset: offset, RecordBytes: int64(len(record)), Failure: &pb.Failure{Message: message}}
+	api.SetLetterRecord(l, []byte(record))
+	return l
 }
 
 // badLetters are some of two kinds.
@@ -117,8 +119,8 @@ func TestDeadLettersAreSeenTo(t *testing.T) {
 at        30
 error     exit status 3: jq: error (at <stdin>:1)
 exit      3
-broke     4 attempts
-said
+failed    4 attempts
+details
   | jq: error (at <stdin>:1)
   | Cannot index number
 record    8 B
@@ -146,22 +148,6 @@ record    8 B
 	c.want(c.ask("replay", id, "letter", "1"), 1, "", "the dead letters of job "+id+" were dropped")
 	c.want(c.ask("dead", "export", id), 0, "")
 	c.want(c.ask("dead", "drop", "nonsense"), 1, "", "nonsense")
-}
-
-// wantLetters checks the lines that tell of badLetters.
-func (w *world) wantLetters(lines string) {
-	w.Helper()
-	var got []letterJSON
-	for line := range strings.Lines(lines) {
-		var v letterJSON
-		if err := json.Unmarshal([]byte(line), &v); err != nil {
-			w.Fatal(err)
-		}
-		got = append(got, v)
-	}
-	if len(got) != 3 || string(got[0].Base64) != "\"y\n\xff\",3\n" || got[0].Attempts != 4 || got[0].ExitStatus != 3 || *got[1].Record != "x,lots" || got[2].Offset != 44 || got[2].Number != 3 {
-		w.Errorf("it tells %s", lines)
-	}
 }
 
 // Who waits for a job gets its result, the records that were set aside, and a status
@@ -203,7 +189,7 @@ func TestRecordsThatWereCutAreNotExported(t *testing.T) {
 	long.RecordBytes = 2_000_009
 	c.clerk().does(&pb.Plan{}, long, letter(5, "whole", "bad"))
 	c.ask("watch", "-q", id)
-	c.want(c.ask("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (at 4 in /a.csv)")
+	c.want(c.ask("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (/a.csv at offset 4)")
 }
 
 // What a program breaks on is found, mended and run again, in the encoding that the job reads.
@@ -231,4 +217,18 @@ func TestDeadLettersAreMended(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.want(c.ask(job("bad.csv", "--wait")...), 0, "k,v\né,2\n", "done in")
+}
+
+// wantLetters checks that JSON lines hold badLetters, with the records that are UTF-8 as text.
+func (w *world) wantLetters(lines string) {
+	w.Helper()
+	var got []*pb.DeadLetter
+	for line := range strings.Lines(lines) {
+		got = append(got, &pb.DeadLetter{})
+		w.decode(line, got[len(got)-1])
+	}
+	equal := func(a, b *pb.DeadLetter) bool { return proto.Equal(a, b) }
+	if !slices.EqualFunc(got, badLetters(), equal) || !strings.Contains(lines, `"record":"x,lots"`) {
+		w.Errorf("got %s", lines)
+	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/embedded"
@@ -121,13 +122,14 @@ func (a *app) replay(ctx context.Context, conn *connection, which replayed, aske
 		if letter, err = conn.letter(ctx, which.request.GetId(), which.letter); err != nil {
 			return err
 		}
-		if !isCut(letter) {
+		if !view.IsTruncated(letter) {
 			columns, err := a.columnsOf(ctx, conn, which.request.GetId())
 			if err != nil {
 				return err
 			}
-			letter.Record = columns.record(letter.GetRecord())
-			letter.RecordBytes = int64(len(letter.GetRecord()))
+			record := columns.record(api.LetterRecord(letter))
+			api.SetLetterRecord(letter, record)
+			letter.RecordBytes = int64(len(record))
 		}
 		which.request.Range = letter.GetRange()
 	}

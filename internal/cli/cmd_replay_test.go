@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // tells is a program that says what it knows of its batch, and fails over negative numbers.
@@ -134,7 +136,7 @@ func TestABatchOfALaterStageIsReplayed(t *testing.T) {
 	c.write("two.yaml", "source: {files: ['books/*.txt']}\nretries: 100\nstages:\n  - command: head -c 100000 /dev/zero\n"+
 		"  - command: wc -c; test -e mended\n    command_options: {shell: true}\n    exchange: collect\n")
 	id := c.submit("two.yaml")
-	c.until(id, func(j jobJSON) bool { return j.Retries > 0 })
+	c.until(id, func(j *pb.Job) bool { return j.GetStats().GetRetries() > 0 })
 	c.want(c.ask("pause", id), 0, id+" paused\n")
 	c.want(c.ask("replay", id), 1, "", "the batch failed", "exited with status 1")
 	c.write("mended", "")

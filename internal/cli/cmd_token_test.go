@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
 )
 
@@ -69,7 +70,7 @@ func TestJoiningByToken(t *testing.T) {
 	c.want(c.run("", submit...), 0, "3\n")
 	c.want(c.run("", "worker", "--token", "worker.token", "--name", "another"), 2, "", "the token old expired at")
 
-	ready := func(w workerJSON) bool { return w.Name == name && w.State == "ready" }
+	ready := func(w *pb.Worker) bool { return w.Name == name && w.State == pb.WorkerState_WORKER_STATE_READY }
 	if got := c.ask("ban", "--pki", "pki", name); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}

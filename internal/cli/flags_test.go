@@ -1,13 +1,11 @@
 package cli
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/view"
@@ -100,17 +98,5 @@ func TestTimesBelowNothing(t *testing.T) {
 		{"worker", "--drain-within", "-5s"},
 	} {
 		w.want(w.run("", args...), 2, "", "too short")
-	}
-}
-
-// A program is told so that it can be typed again.
-func TestCommandLineIsTyped(t *testing.T) {
-	for _, argv := range [][]string{
-		{"wc", "-w"}, {"grep", "a b", ""}, {"sed", `s/'/"/`}, {"awk", `{print "$1\n"}`}, {"echo", "#1", "a\nb", `\`},
-	} {
-		line := commandLine(&pb.CommandStep{Argv: argv})
-		if words, err := api.SplitCommand(line); err != nil || !slices.Equal(words, argv) {
-			t.Errorf("%q is told as %s, which is %q (%v)", argv, line, words, err)
-		}
 	}
 }

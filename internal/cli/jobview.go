@@ -1,37 +1,11 @@
 package cli
 
 import (
-	"time"
-
-	"google.golang.org/protobuf/types/known/timestamppb"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
-
-// jobJSON is a job as JSON. Times are in seconds, sizes are in bytes.
-type jobJSON struct {
-	ID          string     `json:"id"`
-	Name        string     `json:"name"`
-	User        string     `json:"user"`
-	State       string     `json:"state"`
-	Paused      bool       `json:"paused"`
-	Uploading   bool       `json:"uploading,omitempty"` // its client has not sent all of its files
-	Submitted   *time.Time `json:"submitted,omitempty"`
-	Ended       *time.Time `json:"ended,omitempty"`
-	FinishBy    *time.Time `json:"finish_by,omitempty"`
-	Kept        bool       `json:"kept"`
-	Expires     *time.Time `json:"expires,omitempty"`
-	ResultBytes int64      `json:"result_bytes"`
-	jobFigures
-	BatchesRunning int64        `json:"batches_running"`
-	PositionsDone  int64        `json:"positions_done"`
-	PositionsTotal int64        `json:"positions_total"`
-	Remaining      *float64     `json:"remaining_seconds,omitempty"`
-	Status         string       `json:"status,omitempty"` // of a job that follows its input
-	Failure        *failureJSON `json:"failure,omitempty"`
-	Waiting        []string     `json:"waiting,omitempty"` // in get and watch
-}
 
 // jobFigures are the statistics that jobJSON and summary share.
 type jobFigures struct {
@@ -84,25 +58,6 @@ type badJSON struct {
 	Reason string `json:"reason"`
 }
 
-// viewJob is a job as JSON.
-func viewJob(job *pb.Job) jobJSON {
-	stats := job.GetStats()
-	v := jobJSON{
-		ID: job.GetId(), Name: job.GetName(), User: job.GetUser(), State: api.ShortName(job.GetState()), Paused: job.GetPaused(), Uploading: job.GetUploading(),
-		Submitted: timeOf(job.GetSubmitted()), Ended: timeOf(job.GetEnded()),
-		FinishBy: timeOf(job.GetFinishBy()), Kept: job.GetKept(), Expires: timeOf(job.GetExpires()), ResultBytes: job.GetResultBytes(),
-		jobFigures: figuresOf(job), BatchesRunning: stats.GetBatchesRunning(), Status: stats.GetStatus(),
-		PositionsDone: stats.GetPositionsDone(), PositionsTotal: stats.GetPositionsTotal(),
-	}
-	if left := stats.GetRemaining(); left != nil {
-		v.Remaining = new(left.AsDuration().Seconds())
-	}
-	if job.GetFailure() != nil { // of one that is done: of its retry
-		v.Failure = viewFailure(job)
-	}
-	return v
-}
-
 func viewFailure(job *pb.Job) *failureJSON {
 	f := job.GetFailure()
 	v := &failureJSON{
@@ -115,18 +70,20 @@ func viewFailure(job *pb.Job) *failureJSON {
 	return v
 }
 
-// timeOf is a time; nil for none.
-func timeOf(at *timestamppb.Timestamp) *time.Time {
-	if at == nil {
-		return nil
-	}
-	return new(at.AsTime())
+// slotJSON is what slots have spent their time on, in seconds.
+type slotJSON struct {
+	Useful   float64 `json:"useful,omitempty"`
+	Retried  float64 `json:"retried,omitempty"`
+	Bisected float64 `json:"bisected,omitempty"`
+	Raced    float64 `json:"raced,omitempty"`
+	Refused  float64 `json:"refused,omitempty"`
+	Idle     float64 `json:"idle,omitempty"`
 }
 
-func views[Message, View any](messages []Message, convert func(Message) View) []View {
-	list := make([]View, len(messages))
-	for i, m := range messages {
-		list[i] = convert(m)
+func viewSlots(t *pb.SlotTime) *slotJSON {
+	if t == nil {
+		return nil
 	}
-	return list
+	seconds := func(d *durationpb.Duration) float64 { return d.AsDuration().Seconds() }
+	return &slotJSON{seconds(t.GetUseful()), seconds(t.GetRetried()), seconds(t.GetBisected()), seconds(t.GetRaced()), seconds(t.GetRefused()), seconds(t.GetIdle())}
 }

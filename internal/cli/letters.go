@@ -2,44 +2,13 @@ package cli
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"io"
 	"os"
-	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/view"
 )
-
-// letterJSON is a record that was set aside, as JSON.
-type letterJSON struct {
-	Number     int     `json:"number"`
-	File       string  `json:"file"`
-	Offset     int64   `json:"offset"`                  // -1 where it is not known
-	Record     *string `json:"record,omitempty"`        // where it is UTF-8,
-	Base64     []byte  `json:"record_base64,omitempty"` // and where it is not
-	Bytes      int64   `json:"record_bytes"`
-	Message    string  `json:"message"`
-	ExitStatus int32   `json:"exit_status,omitempty"`
-	Signal     string  `json:"signal,omitempty"`
-	Detail     string  `json:"detail,omitempty"`
-	Attempts   uint32  `json:"attempts"`
-}
-
-func viewLetter(number int, letter *pb.DeadLetter) letterJSON {
-	f := letter.GetFailure()
-	v := letterJSON{
-		Number: number, File: letter.GetFile(), Offset: letter.GetOffset(), Bytes: letter.GetRecordBytes(),
-		Message: f.GetMessage(), ExitStatus: max(f.GetExitStatus(), 0), Signal: f.GetSignal(), Detail: f.GetDetail(), Attempts: letter.GetAttempts(),
-	}
-	if text := string(letter.GetRecord()); utf8.ValidString(text) {
-		v.Record = &text
-	} else {
-		v.Base64 = letter.GetRecord()
-	}
-	return v
-}
 
 // intoFile has a file written, or what is there where it has no name.
 func intoFile(name string, otherwise io.Writer, write func(io.Writer) error) error {
@@ -88,13 +57,11 @@ func (r *job) keepLetters(id string) error {
 		return nil
 	}
 	return intoFile(r.options.letters, nil, func(to io.Writer) error {
-		lines, n := json.NewEncoder(to), 0
 		for letter, err := range r.client.DeadLetters(r.alive, id) {
 			if err != nil {
 				return fmt.Errorf("read the job's bad records: %w", err)
 			}
-			n++
-			if err := lines.Encode(viewLetter(n, letter)); err != nil {
+			if err := view.WriteJSONLine(to, letter); err != nil {
 				return err
 			}
 		}

@@ -9,12 +9,13 @@ import (
 	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
-// evil is a name that somebody gives so that who lists it sees something else.
+// evil is a name with control characters that would forge other output on a terminal.
 const evil = "a\x1b[2J\a\rb\nstate     done\u202e"
 
-// What others name does not get to the terminal of who looks at it.
+// Control characters in other people's texts never reach the terminal.
 func TestNamesOfOthersArePlain(t *testing.T) {
 	file, err := os.Create(filepath.Join(t.TempDir(), "out"))
 	if err != nil {
@@ -42,26 +43,27 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 		}},
 	}
 	for _, err := range []error{
-		a.tellJob(job, []string{evil}), a.tellJobs([]*pb.Job{job}, job.GetSubmitted().AsTime()),
-		a.tellPlan(&pb.ExplainJobResponse{Plan: plan, Cutting: []string{evil}, Waiting: []string{evil}}, &pb.Job{Notes: []string{evil}}),
-		a.tellWorkers([]*pb.Worker{{Name: evil, Labels: map[string]string{evil: evil}, Zone: evil, Reason: evil}}),
+		a.print("%s", jobReport(job, []string{evil})), a.printTable(view.JobTable([]*pb.Job{job}, job.GetSubmitted().AsTime())),
+		view.WriteLogEntry(file, &pb.LogEntry{Worker: evil, Text: evil}),
+		a.printPlan(&pb.ExplainJobResponse{Plan: plan, Cutting: []string{evil}, Waiting: []string{evil}}, &pb.Job{Notes: []string{evil}}),
+		a.printTable(view.WorkerTable([]*pb.Worker{{Name: evil, Labels: map[string]string{evil: evil}, Zone: evil, Reason: evil}})),
 	} {
 		if err != nil {
 			t.Error(err)
 		}
 	}
-	told, err := os.ReadFile(file.Name())
+	printed, err := os.ReadFile(file.Name())
 	if err != nil {
 		t.Fatal(err)
 	}
-	for line := range strings.Lines(string(told)) {
+	for line := range strings.Lines(string(printed)) {
 		if strings.ContainsFunc(line, func(r rune) bool { return r != '\n' && !unicode.IsGraphic(r) }) || strings.HasPrefix(line, "state     done") {
 			t.Errorf("%q", line)
 		}
 	}
 }
 
-// Why a job waits is said again when it is another reason, not when time goes by.
+// Two reasons for waiting count as the same if only their durations differ.
 func TestReasonsWithoutTheirTimes(t *testing.T) {
 	same := [2]string{"1 of 2 workers is busy; the first in 59m26.9s", "1 of 2 workers is busy; the first in 31ms"}
 	if untimed(same[0]) != untimed(same[1]) || untimed("1 of 2 workers is busy") == untimed("2 of 2 workers are busy") {

@@ -45,7 +45,7 @@ func TestStoreIsChecked(t *testing.T) {
 	if len(jobs) != 2 {
 		t.Fatalf("%+v", jobs)
 	}
-	again.want(again.ask("result", "-q", jobs[1].ID), 0, books["books/a.txt"])
+	again.want(again.ask("result", "-q", jobs[1].GetId()), 0, books["books/a.txt"])
 	again.coordinator.signal(syscall.SIGKILL)
 	again.coordinator.wait()
 

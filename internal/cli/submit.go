@@ -343,7 +343,7 @@ func (a *app) readAll(ctx context.Context, most int64) ([]byte, error) {
 // tellSubmitted prints the identifier, or the job as JSON.
 func (a *app) tellSubmitted(job *pb.Job) error {
 	if a.json {
-		return a.printJSONLine(viewJob(job))
+		return a.printJSONLine(job)
 	}
 	for _, note := range job.GetNotes() {
 		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), view.Plain(note))

@@ -2,13 +2,14 @@ package cli
 
 import (
 	"cmp"
-	"encoding/json"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
+
+	"google.golang.org/protobuf/encoding/protojson"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -20,7 +21,7 @@ func TestSubmitAndComeBack(t *testing.T) {
 	for range 2 { // as often as wanted
 		c.want(c.ask("result", id), 0, "3\n1\n3\n")
 	}
-	if job := c.job(id); job.State != "done" || job.Name != "count" || job.Batches != 3 || !job.Kept || job.Expires == nil {
+	if job := c.job(id); job.State != pb.JobState_JOB_STATE_DONE || job.Name != "count" || job.Stats.BatchesDone != 3 || !job.Kept || job.Expires == nil {
 		t.Errorf("%+v", job)
 	}
 	got := c.ask("get", id)
@@ -160,12 +161,12 @@ func TestInterruptEndsTheWaiting(t *testing.T) {
 		got := c.interrupted(cmd, "waits: ", syscall.SIGINT)
 		c.want(got, 130, "", "lacks the processor `function:nobody`", "still running", "millrace watch", "cancel")
 		jobs := c.jobs() // the last one first
-		if jobs[0].State != "planning" {
+		if jobs[0].State != pb.JobState_JOB_STATE_PLANNING {
 			t.Errorf("%+v", jobs)
 		}
-		c.want(c.ask("cancel", jobs[0].ID, "--reason", "enough"), 0, jobs[0].ID+" cancelled\n")
-		c.want(c.ask("watch", jobs[0].ID), 1, "", "cancelled: enough")
-		c.want(c.ask("cancel", jobs[0].ID), 0, jobs[0].ID+" cancelled\n") // again is no harm
+		c.want(c.ask("cancel", jobs[0].Id, "--reason", "enough"), 0, jobs[0].Id+" cancelled\n")
+		c.want(c.ask("watch", jobs[0].Id), 1, "", "cancelled: enough")
+		c.want(c.ask("cancel", jobs[0].Id), 0, jobs[0].Id+" cancelled\n") // again is no harm
 	}
 }
 
@@ -173,7 +174,7 @@ func TestInterruptCancelsWhereThatIsWanted(t *testing.T) {
 	c := ofBooks(t)
 	cmd := c.client("submit", "--wait", "--cancel-on-interrupt", "--function", "nobody", "books/a.txt")
 	c.want(c.interrupted(cmd, "waits: ", syscall.SIGTERM), 143, "", "interrupted")
-	if jobs := c.jobs(); len(jobs) != 1 || jobs[0].State != "cancelled" {
+	if jobs := c.jobs(); len(jobs) != 1 || jobs[0].State != pb.JobState_JOB_STATE_CANCELLED {
 		t.Errorf("%+v", jobs)
 	}
 }
@@ -193,8 +194,8 @@ func TestWatchAsJSON(t *testing.T) {
 	id := c.submit("--command", "wc -w", "books")
 	got := c.ask("watch", "--json", id)
 	lines := strings.Split(strings.TrimSuffix(got.stdout, "\n"), "\n")
-	var last jobJSON
-	if err := json.Unmarshal([]byte(lines[len(lines)-1]), &last); err != nil || got.status != 0 || last.State != "done" {
+	last := &pb.Job{}
+	if err := protojson.Unmarshal([]byte(lines[len(lines)-1]), last); err != nil || got.status != 0 || last.State != pb.JobState_JOB_STATE_DONE {
 		t.Errorf("%v: %+v", err, got)
 	}
 	nobody, closed, err := os.Pipe()
@@ -209,7 +210,7 @@ func TestWatchAsJSON(t *testing.T) {
 		t.Errorf("read by nobody: %+v", got)
 	}
 	id = c.submit("--retries", "0", "--command", "false", "books/a.txt")
-	if got := c.ask("watch", "--json", id); got.status != 1 || !strings.Contains(got.stdout, `"class":"`) {
+	if got := c.ask("watch", "--json", id); got.status != 1 || !strings.Contains(got.stdout, `"failure_class":"OUTCOME_CLASS_RETRYABLE"`) {
 		t.Errorf("%+v", got)
 	}
 }

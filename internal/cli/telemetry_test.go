@@ -25,6 +25,7 @@ import (
 	tracepb "go.opentelemetry.io/proto/otlp/trace/v1"
 	"google.golang.org/grpc"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
 )
 
@@ -119,7 +120,7 @@ func TestMetrics(t *testing.T) {
 		t.Errorf("the worker uses %v slots", used)
 	}
 	c.release("go")
-	job := c.until(id, func(j jobJSON) bool { return j.Ended != nil })
+	job := c.until(id, func(j *pb.Job) bool { return j.Ended != nil })
 	c.ask("rm", id)
 	now := c.coordinator.scrape(as)
 	for _, f := range []struct {
@@ -127,17 +128,17 @@ func TestMetrics(t *testing.T) {
 		want        float64
 	}{
 		{"millrace_leads", "", 1}, {"millrace_slots", "", 2}, {"millrace_workers", "ready", 1},
-		{"millrace_jobs", "done", 0}, {"millrace_jobs_ended_total", "done", 1}, {"millrace_batches_done_total", "", float64(job.Batches)},
-		{"millrace_read_bytes_total", "", float64(job.BytesIn)}, {"millrace_read_records_total", "", float64(job.RecordsIn)},
-		{"millrace_slot_seconds_total", "useful", job.SlotTime.Useful},
+		{"millrace_jobs", "done", 0}, {"millrace_jobs_ended_total", "done", 1}, {"millrace_batches_done_total", "", float64(job.Stats.BatchesDone)},
+		{"millrace_read_bytes_total", "", float64(job.Stats.Counters.BytesIn)}, {"millrace_read_records_total", "", float64(job.Stats.Counters.RecordsIn)},
+		{"millrace_slot_seconds_total", "useful", job.Stats.SlotTime.Useful.AsDuration().Seconds()},
 	} {
 		if got := now.value(t, f.name, strings.Fields(f.label)...); got != f.want {
 			t.Errorf("%s{%s} is %v, and clients were told %v", f.name, f.label, got, f.want)
 		}
 	}
 	worker := w.scrape(as)
-	if got := worker.value(t, "millrace_worker_batch_seconds", "done"); got != float64(job.Batches)+1 { // and the plan
-		t.Errorf("the worker has done %v batches, and clients were told %d", got, job.Batches)
+	if got := worker.value(t, "millrace_worker_batch_seconds", "done"); got != float64(job.Stats.BatchesDone)+1 { // and the plan
+		t.Errorf("the worker has done %v batches, and clients were told %d", got, job.Stats.BatchesDone)
 	}
 	c.ask("submit", "--wait", "--retries", "0", "--command", "false", "books/a.txt")
 	now = c.coordinator.scrape(as)
@@ -250,7 +251,7 @@ func TestTrace(t *testing.T) {
 	c := alone(t, books).cluster()
 	c.worker("w1")
 	id := c.submit("--command", "wc -w", "books")
-	c.until(id, func(j jobJSON) bool { return j.Ended != nil })
+	c.until(id, func(j *pb.Job) bool { return j.Ended != nil })
 
 	byID, count := map[string]*tracepb.Span{}, map[string]int{}
 	late := time.After(patience)

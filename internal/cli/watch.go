@@ -16,7 +16,7 @@ func (a *app) watchCommand() *cobra.Command {
 		Long: `Show a job's progress until it ends, then print a summary. The exit status is 1
 if the job failed, was cancelled or set records aside. With --json, each change
 is printed as one line of JSON. Ctrl-C stops watching; the job keeps running.`,
-		Example: "  millrace watch k3x9a-7\n  millrace watch --json k3x9a-7 | jq .positions_done",
+		Example: "  millrace watch k3x9a-7\n  millrace watch --json k3x9a-7 | jq .stats.positions_done",
 		Args:    exactlyOne(whichJob),
 	}
 	o := &submitOptions{}
@@ -56,11 +56,7 @@ func (r *remote) watchAsJSON(ctx context.Context, id string) error {
 		if err != nil {
 			return r.link.callError(ctx, err)
 		}
-		v := viewJob(job)
-		if job.GetStats().GetBatchesRunning() == 0 {
-			v.Waiting = r.link.waitReasons(ctx, job)
-		}
-		if err := r.app.printJSONLine(v); err != nil {
+		if err := r.app.printJSONLine(job); err != nil {
 			return failed(err)
 		}
 		if api.Ended(job.GetState()) && (job.GetState() != pb.JobState_JOB_STATE_DONE || r.options.hasBad(job)) {

@@ -63,6 +63,7 @@ type jobLog struct {
 	began   time.Time
 	kept    int
 	waiting *pb.LogPage
+	text    strings.Builder // of the last entry in waiting
 	size    int
 	lost    *pb.LogEntry // the notice of a gap; it starts the next page
 	due     *time.Timer
@@ -119,16 +120,20 @@ func (w *Writer) writeSoon(c *jobLog) {
 
 // add buffers text. It extends the last entry if that belongs to the same attempt.
 func (c *jobLog) add(e *pb.LogEntry, text []byte) {
-	c.size += len(text)
-	entries := c.waiting.GetEntries()
-	if n := len(entries); n > 0 {
-		if last := entries[n-1]; last.GetBatch() == e.GetBatch() && last.GetAttempt() == e.GetAttempt() && last.GetStage() == e.GetStage() {
-			last.Text = append(last.Text, text...)
-			return
-		}
+	if entries := c.waiting.GetEntries(); len(entries) > 0 && sameAttempt(entries[len(entries)-1], e) {
+		e = entries[len(entries)-1]
+	} else {
+		c.waiting.Entries = append(entries, e)
+		c.text.Reset()
 	}
-	e.Text = bytes.Clone(text)
-	c.waiting.Entries = append(entries, e)
+	text = bytes.ToValidUTF8(text, []byte("\uFFFD"))
+	c.size += len(text)
+	c.text.Write(text)
+	e.Text = c.text.String()
+}
+
+func sameAttempt(a, b *pb.LogEntry) bool {
+	return a.GetBatch() == b.GetBatch() && a.GetAttempt() == b.GetAttempt() && a.GetStage() == b.GetStage()
 }
 
 // End flushes the log of a job that has ended, and forgets the job.
@@ -207,7 +212,7 @@ func (w *Writer) lose(c *jobLog, first *pb.LogEntry, hasText bool, err error) {
 		w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
 	}
 	if c.lost == nil {
-		c.lost, first.Text = first, []byte(lostNotice)
+		c.lost, first.Text = first, lostNotice
 	}
 	if w.jobs[c.job] == c {
 		w.writeSoon(c)

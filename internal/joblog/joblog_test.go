@@ -51,11 +51,11 @@ func TestWhatProgramsSay(t *testing.T) {
 		b := New("w1", in, slog.New(slog.DiscardHandler))
 		b.Append(leaseOf(1), "1", 7, 1, []byte("one\n"))
 		b.Append(leaseOf(1), "1", 7, 1, []byte("two\n"))
-		b.Append(leaseOf(1), "1", 8, 2, []byte("three\n"))
+		b.Append(leaseOf(1), "1", 8, 2, []byte("three\xff\n"))
 		b.Append(leaseOf(2), "1", 1, 1, []byte("other\n"))
 		<-time.After(soonest + 1)
 		synctest.Wait()
-		if text, _ := said(t, in, 1); text != "w1 1/7#1: one\ntwo\nw1 1/8#2: three\n" {
+		if text, _ := said(t, in, 1); text != "w1 1/7#1: one\ntwo\nw1 1/8#2: three\uFFFD\n" {
 			t.Errorf("it has %q", text)
 		}
 		const hour = 3600

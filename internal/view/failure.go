@@ -50,8 +50,14 @@ func WriteBadRecords(to io.Writer, records []*pb.BadRecord) {
 	}
 }
 
+// Located is a bad record or a dead letter.
+type Located interface {
+	GetFile() string
+	GetOffset() int64
+}
+
 // RecordPlace returns the file and offset of a bad record, as far as they are known.
-func RecordPlace(bad *pb.BadRecord) string {
+func RecordPlace(bad Located) string {
 	switch {
 	case bad.GetFile() == "" && bad.GetOffset() < 0:
 		return "a record"
@@ -61,12 +67,4 @@ func RecordPlace(bad *pb.BadRecord) string {
 		return bad.GetFile()
 	}
 	return fmt.Sprintf("%s at offset %d", bad.GetFile(), bad.GetOffset())
-}
-
-// LettersHint names the command that lists a job's dead letters, or says that they were dropped.
-func LettersHint(job *pb.Job) string {
-	if job.GetDeadLettersDropped() {
-		return "the dead letters were dropped"
-	}
-	return "for details, run: millrace dead list " + job.GetId()
 }

@@ -1,6 +1,15 @@
 package view
 
 import (
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -14,4 +23,164 @@ func JobState(job *pb.Job) string {
 		return "paused"
 	}
 	return api.ShortName(job.GetState())
+}
+
+// JobTable lists jobs.
+func JobTable(jobs []*pb.Job, now time.Time) *Table {
+	t := &Table{Columns: []Column{
+		{Title: "ID"}, {Title: "NAME", Optional: 2}, {Title: "USER", Optional: 6}, {Title: "STATE"}, {Title: "DONE", Right: true},
+		{Title: "BATCHES", Optional: 4, Right: true}, {Title: "RECORDS", Optional: 5, Right: true},
+		{Title: "RETRIES", Optional: 7, Right: true}, {Title: "TIME", Optional: 3, Right: true}, {Title: "SUBMITTED", Optional: 8},
+	}}
+	for _, job := range jobs {
+		batches, records, retries, elapsed := "-", "-", "-", "-" // another user's job may have no statistics
+		stats := job.GetStats()
+		if stats != nil {
+			batches, records, retries = Grouped(stats.GetBatchesDone()), Grouped(stats.GetCounters().GetRecordsIn()), Grouped(stats.GetRetries())
+			elapsed = Duration(stats.GetElapsed().AsDuration())
+		}
+		t.Add(job.GetId(), job.GetName(), job.GetUser(), JobState(job), percent(stats), batches, records, retries, elapsed,
+			ago(job.GetSubmitted().AsTime(), now))
+	}
+	return t
+}
+
+func percent(stats *pb.JobStats) string {
+	if stats.GetPositionsTotal() == 0 {
+		return "-"
+	}
+	return fmt.Sprintf("%d%%", 100*stats.GetPositionsDone()/stats.GetPositionsTotal())
+}
+
+// ago formats the age of an event in its largest unit: 3h ago.
+func ago(at, now time.Time) string {
+	d := max(now.Sub(at), 0)
+	switch {
+	case d < time.Minute:
+		return fmt.Sprintf("%ds ago", d/time.Second)
+	case d < time.Hour:
+		return fmt.Sprintf("%dm ago", d/time.Minute)
+	case d < 24*time.Hour:
+		return fmt.Sprintf("%dh ago", d/time.Hour)
+	}
+	return fmt.Sprintf("%dd ago", d/(24*time.Hour))
+}
+
+// Job describes a job, with one line for each known fact. waiting has the reasons why its work waits.
+func Job(job *pb.Job, waiting []string) string {
+	stats := job.GetStats()
+	counters := stats.GetCounters()
+	var b strings.Builder
+	line := func(name, text string) { labelled(&b, name, text) }
+	line("job", job.GetId())
+	line("name", job.GetName())
+	line("user", job.GetUser())
+	line("state", JobState(job))
+	for _, reason := range waiting {
+		if stats.GetStatus() == "" {
+			line("waits", reason)
+		}
+	}
+	line("submitted", job.GetSubmitted().AsTime().Local().Format(time.DateTime))
+	if job.GetFinishBy() != nil {
+		line("finish by", job.GetFinishBy().AsTime().Local().Format(time.DateTime))
+	}
+	if job.GetEnded() != nil {
+		line("ended", job.GetEnded().AsTime().Local().Format(time.DateTime))
+	}
+	line("time", timeLine(stats))
+	if stats.GetPositionsTotal() > 0 {
+		line("input", fmt.Sprintf("%s done: %s, %s", percent(stats), Count(counters.GetRecordsIn(), "record", "records"), Size(counters.GetBytesIn())))
+		line("batches", batchLine(stats))
+	}
+	line("stream", stats.GetStatus())
+	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))
+	if stats.GetBatchesDone() > 0 {
+		line("speed", fmt.Sprintf("%s records/s per batch, batch size %s, delay time %s", Compact(stats.GetRecordsPerSecond()),
+			Count(int64(stats.GetBatchRecords()), "record", "records"), Duration(stats.GetDelayTime().AsDuration())))
+		line("output", fmt.Sprintf("%s, %s", Count(counters.GetRecordsOut(), "record", "records"), Size(counters.GetBytesOut())))
+	}
+	var counted []string
+	for _, name := range slices.Sorted(maps.Keys(counters.GetCustom())) {
+		counted = append(counted, name+" "+Grouped(counters.GetCustom()[name]))
+	}
+	line("counted", strings.Join(counted, ", "))
+	line("result", keptLine(job))
+	for _, note := range job.GetNotes() {
+		line("note", note)
+	}
+	return b.String()
+}
+
+// labelled writes a label and a text on one line, or nothing if the text is empty.
+func labelled(to io.Writer, name, text string) {
+	if text != "" {
+		fmt.Fprintf(to, "%-10s%s\n", name, Plain(text))
+	}
+}
+
+func timeLine(stats *pb.JobStats) string {
+	text := Duration(stats.GetElapsed().AsDuration())
+	if left := stats.GetRemaining(); left != nil {
+		text += ", " + left.AsDuration().Round(time.Second).String() + " left"
+	}
+	return text
+}
+
+// batchLine counts the batches, and lists retries separately.
+func batchLine(stats *pb.JobStats) string {
+	text := Grouped(stats.GetBatchesDone()) + " done"
+	for _, more := range []struct {
+		n    int64
+		what string
+	}{
+		{stats.GetBatchesRunning(), "running"}, {stats.GetRetries(), "retried"},
+		{stats.GetWasted(), "discarded"},
+	} {
+		if more.n > 0 {
+			text += ", " + Grouped(more.n) + " " + more.what
+		}
+	}
+	return text
+}
+
+// keptLine says how long a result is kept, and how large it is.
+func keptLine(job *pb.Job) string {
+	if !job.GetKept() || job.GetState() != pb.JobState_JOB_STATE_DONE {
+		return ""
+	}
+	text := "kept"
+	if job.GetExpires() != nil {
+		text += " until " + job.GetExpires().AsTime().Local().Format(time.DateTime)
+	}
+	if n := job.GetResultBytes(); n > 0 {
+		text += ", " + Size(n) + " (without uploads and dead letters)"
+	}
+	return text
+}
+
+// slotTimes lists how a job used its slots. It omits uses of less than a millisecond.
+func slotTimes(t *pb.SlotTime) (uses []string) {
+	for _, part := range []struct {
+		name string
+		time *durationpb.Duration
+	}{
+		{"useful", t.GetUseful()}, {"retried", t.GetRetried()}, {"bisected", t.GetBisected()},
+		{"raced", t.GetRaced()}, {"refused", t.GetRefused()}, {"idle", t.GetIdle()},
+	} {
+		if d := part.time.AsDuration(); d >= time.Millisecond {
+			uses = append(uses, Duration(d)+" "+part.name)
+		}
+	}
+	return uses
+}
+
+// WriteLogEntry writes a program's standard error. Each line starts with the worker and the batch.
+func WriteLogEntry(to io.Writer, e *pb.LogEntry) error {
+	for line := range strings.Lines(e.GetText()) {
+		if _, err := fmt.Fprintf(to, "%s batch %d: %s\n", Plain(e.GetWorker()), e.GetBatch(), PlainLines(strings.TrimSuffix(line, "\n"))); err != nil {
+			return err
+		}
+	}
+	return nil
 }

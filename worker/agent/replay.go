@@ -96,8 +96,8 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	}
 	_, plan := api.Scanned(job)
 	switch as := plan.GetFormat(); {
-	case int64(len(letter.GetRecord())) < letter.GetRecordBytes():
-		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(letter.GetRecord()), letter.GetRecordBytes(), letter.GetFile())
+	case int64(len(api.LetterRecord(letter))) < letter.GetRecordBytes():
+		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(api.LetterRecord(letter)), letter.GetRecordBytes(), letter.GetFile())
 	case as == pb.Format_FORMAT_PARQUET || as == pb.Format_FORMAT_ARROW:
 		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", api.ShortName(as), letter.GetFile())
 	}
@@ -107,7 +107,7 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	}
 	head := headOf(plan, dialect, source, letter)
 	a.runner.Shift = letter.GetOffset() - int64(len(head))
-	text := slices.Concat(head, bytes.TrimSuffix(letter.GetRecord(), []byte("\n")), []byte{dialect.Newline()})
+	text := slices.Concat(head, bytes.TrimSuffix(api.LetterRecord(letter), []byte("\n")), []byte{dialect.Newline()})
 	return a.substitute(ctx, job, lease, source, text)
 }
 

@@ -70,9 +70,9 @@ func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 			return err
 		}
 		return letters.add(&pb.DeadLetter{
-			File: record.File, Offset: record.Offset, Record: record.Start, RecordBytes: record.Size, Failure: cause, Attempts: lease.GetFailed(),
+			File: record.File, Offset: record.Offset, RecordBytes: record.Size, Failure: cause, Attempts: lease.GetFailed(),
 			Attempt: lease.GetFailedAttempt(),
-		})
+		}, record.Start)
 	})
 	if err != nil {
 		return err

@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -32,13 +33,14 @@ type letters struct {
 func (l *letters) skipped(bad *processor.BadRecord) error {
 	clipped := format.ReportOf(bad)
 	return l.add(&pb.DeadLetter{
-		File: clipped.GetFile(), Offset: bad.Offset, Record: bad.Record, RecordBytes: int64(len(bad.Record)),
+		File: clipped.GetFile(), Offset: bad.Offset, RecordBytes: int64(len(bad.Record)),
 		Failure: &pb.Failure{Message: clipped.GetReason(), ExitStatus: -1}, Attempt: l.lease.GetAttempt(),
-	})
+	}, bad.Record)
 }
 
-func (l *letters) add(letter *pb.DeadLetter) error {
-	letter.Record = letter.Record[:min(len(letter.Record), maxLetter)]
+// add writes a letter with the start of its record.
+func (l *letters) add(letter *pb.DeadLetter, record []byte) error {
+	api.SetLetterRecord(letter, record[:min(len(record), maxLetter)])
 	letter.Range, letter.Batch = l.lease.GetRange(), l.lease.GetBatch()
 	frame, err := proto.Marshal(letter)
 	if err != nil {

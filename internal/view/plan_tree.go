@@ -1,4 +1,4 @@
-package cli
+package view
 
 import (
 	"fmt"
@@ -8,7 +8,6 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/view"
 )
 
 // isChain reports whether each stage reads only the source or the previous stage. Such a plan needs no tree.
@@ -70,9 +69,9 @@ func (t tree) draw(n int, lead, indent string) {
 	}
 	t.drawn[n] = true
 	stage := t.plan.GetStages()[n-1]
-	fmt.Fprintf(t.to, "%sstage %d%s: %s\n", lead, n, called(stage.GetName()), batchesLine(stage))
+	fmt.Fprintf(t.to, "%sstage %d%s: %s\n", lead, n, nameSuffix(stage.GetName()), batchesLine(stage))
 	if stage.GetReason() != "" {
-		fmt.Fprintf(t.to, "%s│  why: %s\n", indent, view.Plain(strings.TrimPrefix(stage.GetReason(), "one batch: ")))
+		fmt.Fprintf(t.to, "%s│  why: %s\n", indent, Plain(strings.TrimPrefix(stage.GetReason(), "one batch: ")))
 	}
 	branches := t.branches(n, stage)
 	for i, b := range branches {
@@ -100,7 +99,7 @@ func batchesLine(stage *pb.StagePlan) string {
 	case scans(stage) || stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_BATCHES:
 		return cutLine(stage.GetCut())
 	}
-	return "in batches by size, of " + view.Count(int64(stage.GetPartitions()), "partition", "partitions")
+	return "in batches by size, of " + Count(int64(stage.GetPartitions()), "partition", "partitions")
 }
 
 func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
@@ -122,11 +121,11 @@ func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
 		}
 	}
 	for _, table := range wholeTables(stage) {
-		files := view.Plain(table.GetPath()) // the plans of older workers have only one file
+		files := Plain(table.GetPath()) // the plans of older workers have only one file
 		if f := table.GetFiles(); f != nil {
 			files = filesLine(f, f.GetFragments(), int64(len(f.GetFragments())))
 		}
-		branches = append(branches, branch{how: whole, files: "table " + view.Plain(table.GetName()) + ": " + files})
+		branches = append(branches, branch{how: whole, files: "table " + Plain(table.GetName()) + ": " + files})
 	}
 	return branches
 }
@@ -160,7 +159,7 @@ func (t tree) scanLine(scan *pb.Scan) string {
 	shown := t.plan.GetFragments()
 	shown = shown[min(len(shown), int(scan.GetFirst())):]
 	shown = shown[:min(len(shown), int(scan.GetCount()))]
-	return "table " + view.Plain(table.GetName()) + ": " + filesLine(table.GetFiles(), shown, int64(scan.GetCount()))
+	return "table " + Plain(table.GetName()) + ": " + filesLine(table.GetFiles(), shown, int64(scan.GetCount()))
 }
 
 // sourceName names the source, which is a table in a job without an input.
@@ -168,20 +167,20 @@ func sourceName(plan *pb.Plan) string {
 	if plan.GetTable() == nil {
 		return "the source"
 	}
-	return "table " + view.Plain(plan.GetTable().GetName()) + " (the source)"
+	return "table " + Plain(plan.GetTable().GetName()) + " (the source)"
 }
 
 // filesLine gives the number, size and format of files, of which only the first may be shown.
 func filesLine(plan *pb.Plan, shown []*pb.Fragment, files int64) string {
-	line := view.Count(files, "file", "files") + ", "
+	line := Count(files, "file", "files") + ", "
 	var bytes int64
 	for _, fragment := range shown {
 		bytes += fragment.GetSizeBytes()
 	}
 	if files == int64(len(shown)) {
-		line += view.Size(bytes) + ", "
+		line += Size(bytes) + ", "
 	} else if len(shown) > 0 {
-		line += "at least " + view.Size(bytes) + ", "
+		line += "at least " + Size(bytes) + ", "
 	}
 	line += api.ShortName(plan.GetFormat())
 	if csv := plan.GetCsv(); csv != nil {
@@ -194,7 +193,7 @@ func filesLine(plan *pb.Plan, shown []*pb.Fragment, files int64) string {
 func exchangeName(read *pb.Read, stage *pb.StagePlan) string {
 	key := ""
 	if read.GetKey() != "" {
-		key = " on " + view.Plain(read.GetKey())
+		key = " on " + Plain(read.GetKey())
 	}
 	switch mode := read.GetMode(); {
 	case mode == pb.ReadMode_READ_MODE_HASH:

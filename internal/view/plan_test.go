@@ -1,10 +1,12 @@
-package cli
+package view
 
 import (
+	"slices"
 	"testing"
 
 	"google.golang.org/protobuf/encoding/prototext"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -86,9 +88,21 @@ result: in the last stage's format
 			if err := prototext.Unmarshal([]byte(c.explained), explained); err != nil {
 				t.Fatal(err)
 			}
-			if got := planText(explained, &pb.Job{State: pb.JobState_JOB_STATE_DONE}); got != c.want[1:] {
+			if got := Plan(explained, &pb.Job{State: pb.JobState_JOB_STATE_DONE}); got != c.want[1:] {
 				t.Errorf("got:\n%s\nwant:%s", got, c.want)
 			}
 		})
+	}
+}
+
+// A command is shown with quotes, so that it can be pasted into --command.
+func TestCommandLineIsTyped(t *testing.T) {
+	for _, argv := range [][]string{
+		{"wc", "-w"}, {"grep", "a b", ""}, {"sed", `s/'/"/`}, {"awk", `{print "$1\n"}`}, {"echo", "#1", "a\nb", `\`},
+	} {
+		line := commandLine(&pb.CommandStep{Argv: argv})
+		if words, err := api.SplitCommand(line); err != nil || !slices.Equal(words, argv) {
+			t.Errorf("%q is shown as %s, which is %q (%v)", argv, line, words, err)
+		}
 	}
 }

@@ -1,0 +1,32 @@
+package cli
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func (a *app) cordonCommand() *cobra.Command {
+	cmd, _ := a.selectorCommand("cordon", "Stop giving new batches to workers",
+		`Stop giving new batches to workers until you uncordon them. Running batches
+finish, and their outputs stay readable. A cordon applies to the worker's name,
+so it survives a restart.`,
+		"  millrace cordon rack7-3\n  millrace cordon --label rack=7",
+		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
+			workers, err := conn.Cordon(ctx, selector)
+			return &pb.CordonWorkersResponse{Workers: workers}, err
+		})
+	return cmd
+}
+
+func (a *app) uncordonCommand() *cobra.Command {
+	cmd, _ := a.selectorCommand("uncordon", "Give batches to cordoned workers again", "Give batches to cordoned workers again.",
+		"  millrace uncordon rack7-3",
+		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
+			workers, err := conn.Uncordon(ctx, selector)
+			return &pb.UncordonWorkersResponse{Workers: workers}, err
+		})
+	return cmd
+}

@@ -1,0 +1,54 @@
+package cli
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/settings"
+)
+
+func (a *app) drainCommand() *cobra.Command {
+	within := time.Duration(-1)
+	cmd, o := a.selectorCommand("drain", "Let workers finish their batches and exit",
+		`Drain workers: they take no new batches, finish the running ones, and exit.
+Batches that are still running after --within restart on other workers. The
+command lists the selected workers.`,
+		"  millrace drain rack7-3 rack7-4\n  millrace drain --label rack=7 --within 5m\n  millrace drain --coordinator",
+		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
+			workers, err := conn.Drain(ctx, selector, within)
+			return &pb.DrainWorkersResponse{Workers: workers}, err
+		})
+	workers, coordinator := cmd.RunE, cmd.Flags().Bool("coordinator", false, "stop the leading coordinator and hand its jobs to a standby")
+	cmd.RunE = func(cmd *cobra.Command, names []string) error {
+		if !*coordinator {
+			return workers(cmd, names)
+		}
+		if len(names) > 0 {
+			return usage("--coordinator drains the leading coordinator: remove %s", strings.Join(names, " "))
+		}
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
+			ends, next, err := conn.DrainCoordinator(cmd.Context())
+			if err != nil {
+				return conn.callError(cmd.Context(), err)
+			}
+			return a.printHandover(ends, next)
+		})
+	}
+	cmd.Flags().Var(settings.Func("time", func(s string) (err error) {
+		within, err = settings.Time(0)(s)
+		return err
+	}), "within", "how long to wait for running batches (default 30s)")
+	return cmd
+}
+
+// printHandover names the coordinator that stops, and a standby that can take over.
+func (a *app) printHandover(ends, next string) error {
+	if a.json {
+		return a.printJSONLine(&pb.DrainCoordinatorResponse{Ends: ends, Next: next})
+	}
+	return a.print("%s is stopping, and %s or another standby takes over\n", ends, next)
+}

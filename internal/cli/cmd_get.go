@@ -1,0 +1,82 @@
+package cli
+
+import (
+	"context"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
+)
+
+func (a *app) getCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "get ID", Short: "Show a job's status",
+		Long: `Show a job's state, its statistics, and why it is waiting or has failed. Batches
+that ran again because their output was lost are counted separately.
+
+--leases lists the running batches, oldest first, each with its worker, its
+input, and its elapsed, typical and remaining time.
+
+With --json, the job is printed as the protocol's Job message, and each running
+batch as one line. millrace explain --json has the reasons for waiting.`,
+		Example: "  millrace get k3x9a-7\n  millrace get --json k3x9a-7 | jq .stats.retries\n  millrace get --leases k3x9a-7",
+		Args:    exactlyOne(whichJob),
+	}
+	leases := cmd.Flags().Bool("leases", false, "list the running batches")
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		if *leases {
+			running, err := conn.Running(ctx, args[0])
+			if err != nil {
+				return conn.callError(ctx, err)
+			}
+			return a.printRunning(running)
+		}
+		job, err := conn.Get(ctx, args[0])
+		if err != nil {
+			return conn.callError(ctx, err)
+		}
+		if a.json {
+			return a.printJSON(job)
+		}
+		return a.print("%s", jobReport(job, conn.waitReasons(ctx, job)))
+	})
+}
+
+// waitReasons returns the reasons why a job's work waits, or nil if the call fails.
+func (conn *connection) waitReasons(ctx context.Context, job *pb.Job) []string {
+	if api.Ended(job.GetState()) {
+		return nil
+	}
+	explained, err := conn.Explain(ctx, job.GetId())
+	if err != nil {
+		return nil
+	}
+	return explained.GetWaiting()
+}
+
+func (a *app) printRunning(running []*pb.RunningBatch) error {
+	if !a.json {
+		return a.printTable(view.RunningTable(running))
+	}
+	for _, batch := range running {
+		if err := a.printJSONLine(batch); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// jobReport describes a job with its failure and its bad records, and suggests the next command.
+func jobReport(job *pb.Job, waiting []string) string {
+	var b strings.Builder
+	b.WriteString(view.Job(job, waiting))
+	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
+		tellFailure(&b, job.GetFailure(), nil)
+		suggestRetry(&b, job, nil)
+	}
+	view.WriteSetAside(&b, job.GetStats(), view.LettersHint(job))
+	return b.String()
+}

@@ -1,0 +1,102 @@
+package view
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"strconv"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Cluster is the state of a cluster at one moment.
+type Cluster struct {
+	Jobs    []*pb.Job // that have not ended
+	Workers *pb.ListWorkersResponse
+}
+
+// MarshalJSON encodes one object with the fields of ListJobsResponse and of ListWorkersResponse.
+func (c Cluster) MarshalJSON() ([]byte, error) {
+	var fields map[string]json.RawMessage
+	for _, m := range []proto.Message{&pb.ListJobsResponse{Jobs: c.Jobs}, c.Workers} {
+		data, err := protocolJSON.Marshal(m)
+		if err == nil {
+			err = json.Unmarshal(data, &fields)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return json.Marshal(fields)
+}
+
+// Write writes the load, the jobs and the workers on a screen of the given size, in characters.
+// A size of 0 means no limit.
+func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
+	if _, err := fmt.Fprintf(to, "%s\n\n", c.LoadLine()); err != nil {
+		return err
+	}
+	jobs, workers := c.Jobs, c.Workers.GetWorkers()
+	if height > 0 { // each table gets half of the lines, plus those that the other doesn't need
+		const otherLines = 7 // the load, titles, empty lines and the cursor's line
+		room := max(height-otherLines, 2)
+		forJobs := max(room/2, room-len(workers))
+		jobs = jobs[:min(len(jobs), forJobs)]
+		workers = workers[:min(len(workers), room-len(jobs))]
+	}
+	if err := JobTable(jobs, now).Write(to, width); err != nil {
+		return err
+	}
+	if _, err := fmt.Fprintln(to); err != nil {
+		return err
+	}
+	return WorkerTable(workers).Write(to, width)
+}
+
+// LoadLine says how busy the cluster is.
+func (c Cluster) LoadLine() string {
+	ready, slots, running := 0, uint32(0), uint32(0)
+	for _, w := range c.Workers.GetWorkers() {
+		if w.GetState() == pb.WorkerState_WORKER_STATE_READY {
+			ready++
+			slots += w.GetSlots()
+		}
+		running += w.GetRunning()
+	}
+	return fmt.Sprintf("%s, %d of %s ready, %d of %s busy, %s needed in all", Count(int64(len(c.Jobs)), "job", "jobs"),
+		ready, Count(int64(len(c.Workers.GetWorkers())), "worker", "workers"), running, Count(int64(slots), "slot", "slots"),
+		Count(int64(c.Workers.GetWantedWorkers()), "worker", "workers"))
+}
+
+// Coordinator is the answer of the coordinator at one address, or the error of asking it.
+type Coordinator struct {
+	Address string
+	State   *pb.DescribeCoordinatorResponse // nil if there is an error
+	Error   string
+}
+
+// MarshalJSON encodes the address, with either the state or the error.
+func (c Coordinator) MarshalJSON() ([]byte, error) {
+	if c.State == nil {
+		return json.Marshal(map[string]any{"address": c.Address, "error": c.Error})
+	}
+	return json.Marshal(map[string]any{"address": c.Address, "state": Message{c.State}})
+}
+
+// CoordinatorTable lists coordinators.
+func CoordinatorTable(coordinators []Coordinator) *Table {
+	t := &Table{Columns: []Column{{Title: "ADDRESS"}, {Title: "STATE"}, {Title: "TERM", Right: true}, {Title: "VERSION"}, {Title: "WHY"}}}
+	for _, c := range coordinators {
+		role, why := "standby", c.State.GetReason()
+		if c.State == nil {
+			role, why = "unknown", c.Error
+		} else if c.State.GetLeads() {
+			role = "leader"
+		}
+		t.Add(c.Address, role, strconv.FormatUint(c.State.GetTerm(), 10), c.State.GetVersion(), why)
+	}
+	return t
+}

@@ -1,0 +1,263 @@
+package view
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Plan describes a job's plan, and the reasons why its work waits.
+func Plan(explained *pb.ExplainJobResponse, job *pb.Job) string {
+	var b strings.Builder
+	if explained.GetPlan() != nil {
+		writePlan(&b, explained)
+	}
+	writeSentences(&b, "notes", extraNotes(job.GetNotes(), explained.GetPlan()))
+	if !api.Ended(job.GetState()) {
+		writeSentences(&b, "cut", explained.GetCutting())
+		writeSentences(&b, "waits", explained.GetWaiting())
+		if explained.GetPlan() == nil && len(explained.GetWaiting()) == 0 {
+			b.WriteString("the job is still being planned\n")
+		}
+	}
+	return PlainLines(b.String())
+}
+
+// writeSentences writes a heading with sentences under it, or nothing if there are no sentences.
+func writeSentences(to io.Writer, heading string, sentences []string) {
+	if len(sentences) == 0 {
+		return
+	}
+	fmt.Fprintln(to, heading)
+	for _, sentence := range sentences {
+		fmt.Fprintf(to, "  %s\n", Plain(sentence))
+	}
+}
+
+// extraNotes returns the distinct notes that are not also the reason of a stage.
+func extraNotes(notes []string, plan *pb.Plan) []string {
+	var extra []string
+	for _, note := range notes {
+		inPlan := slices.ContainsFunc(plan.GetStages(), func(s *pb.StagePlan) bool { return s.GetReason() == note })
+		if !inPlan && !slices.Contains(extra, note) {
+			extra = append(extra, note)
+		}
+	}
+	return extra
+}
+
+func writePlan(to io.Writer, explained *pb.ExplainJobResponse) {
+	plan := explained.GetPlan()
+	writeSource(to, plan, explained.GetFragments())
+	chain := isChain(plan)
+	if !chain {
+		writeTree(to, plan)
+	}
+	for i, stage := range plan.GetStages() {
+		fmt.Fprintf(to, "stage %d%s:", i+1, nameSuffix(stage.GetName()))
+		if chain {
+			writeChainInput(to, stage)
+		} else {
+			writeReads(to, stage)
+		}
+		writeSteps(to, stage)
+	}
+	fmt.Fprintf(to, "result: %s\n", cmp.Or(api.ShortName(plan.GetResultFormat()), "in the last stage's format"))
+	writeColumns(to, plan.GetResultColumns())
+}
+
+// writeSource describes the job's source, if a stage reads it. The fragments of tables follow the source's.
+func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
+	read := len(plan.GetStages()) == 0
+	if len(plan.GetScans()) > 0 {
+		fragments = int64(plan.GetScans()[0].GetCount())
+	}
+	for _, stage := range plan.GetStages() {
+		read = read || scans(stage) && stage.GetScan().GetTable() == nil
+	}
+	shown := plan.GetFragments()[:min(int64(len(plan.GetFragments())), fragments)]
+	switch {
+	case !read:
+		return
+	case len(plan.GetStages()) > 0 && plan.GetStages()[0].GetCut().GetSerial():
+		fmt.Fprintln(to, "source: a stream of", streamLine(plan, shown, fragments))
+	case len(shown) > 0 && shown[0].GetPath() == "":
+		fmt.Fprintln(to, "source: inline records")
+	case plan.GetTable() != nil:
+		fmt.Fprintf(to, "source: table %s: %s\n", Plain(plan.GetTable().GetName()), filesLine(plan, shown, fragments))
+	default:
+		fmt.Fprintln(to, "source:", filesLine(plan, shown, fragments))
+	}
+	writeColumns(to, plan.GetColumns())
+}
+
+// streamLine returns a stream's format and the names of its inputs.
+func streamLine(plan *pb.Plan, shown []*pb.Fragment, inputs int64) string {
+	line, before := api.ShortName(plan.GetFormat()), " from "
+	for _, input := range shown {
+		if input.GetName() != "" {
+			line, before = line+before+Plain(input.GetName()), ", "
+		}
+	}
+	if more := inputs - int64(len(shown)); more > 0 {
+		line += fmt.Sprintf(", and %d more", more)
+	}
+	return line
+}
+
+// maxColumns is the most columns that a plan lists.
+const maxColumns = 50
+
+func writeColumns(to io.Writer, columns []*pb.Column) {
+	if len(columns) == 0 {
+		return
+	}
+	var names []string
+	for _, column := range columns[:min(len(columns), maxColumns)] {
+		names = append(names, Plain(strings.TrimSpace(column.GetName()+" "+column.GetType())))
+	}
+	if more := len(columns) - len(names); more > 0 {
+		names = append(names, fmt.Sprintf("and %d more", more))
+	}
+	fmt.Fprintf(to, "  columns: %s\n", strings.Join(names, ", "))
+}
+
+// writeChainInput completes the heading of a stage in a chain with its input and its reason.
+func writeChainInput(to io.Writer, stage *pb.StagePlan) {
+	input := "reads the source, " + cutLine(stage.GetCut())
+	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
+		input = "collects all outputs of the previous stage in one batch"
+	}
+	fmt.Fprintf(to, " %s\n", input)
+	if stage.GetReason() != "" {
+		fmt.Fprintf(to, "  why: %s\n", Plain(stage.GetReason()))
+	}
+}
+
+// writeReads completes the heading of a stage in a tree with the names that its queries have for their inputs.
+func writeReads(to io.Writer, stage *pb.StagePlan) {
+	var names []string
+	if table := stage.GetScan().GetTable(); table != nil {
+		names = append(names, "batch is a part of table "+Plain(table.GetName()))
+	}
+	for _, read := range stage.GetReads() {
+		var numbers []string
+		for _, n := range read.GetStages() {
+			numbers = append(numbers, fmt.Sprint(n))
+		}
+		names = append(names, cmp.Or(Plain(read.GetTable()), "batch")+" is from stage "+strings.Join(numbers, " and "))
+	}
+	fmt.Fprintln(to, strings.TrimRight(" "+strings.Join(names, ", "), " "))
+}
+
+func writeSteps(to io.Writer, stage *pb.StagePlan) {
+	for _, step := range stage.GetSteps() {
+		writeStep(to, "step", step)
+	}
+	if stage.GetCombine() != nil {
+		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
+	}
+	isVersion := func(name string) bool { return name == api.PlanVersion || name == api.GraphProcessor }
+	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
+		fmt.Fprintf(to, "  needs: %s\n", Plain(strings.Join(needs, ", ")))
+	}
+}
+
+// nameSuffix returns a stage's name in parentheses. It is empty for a default name, which is a number.
+func nameSuffix(name string) string {
+	if _, err := strconv.Atoi(name); name == "" || err == nil {
+		return ""
+	}
+	return " (" + Plain(name) + ")"
+}
+
+// cutLine describes how the source is split into batches.
+func cutLine(cut *pb.Cut) string {
+	if cut.GetSerial() {
+		return "continuously, on one worker"
+	}
+	var line string
+	switch cut.GetRule() {
+	case pb.CutRule_CUT_RULE_ONE:
+		return "in one batch"
+	case pb.CutRule_CUT_RULE_BATCHES:
+		line = "in " + Count(cut.GetSize(), "batch", "batches")
+	case pb.CutRule_CUT_RULE_RECORDS:
+		line = "in batches of " + Count(cut.GetSize(), "record", "records")
+	case pb.CutRule_CUT_RULE_BYTES:
+		line = "in batches of about " + Size(cut.GetSize())
+	default:
+		line = "in batches sized by measured speed"
+	}
+	if cut.GetWholeFiles() {
+		line += ", whole files"
+	}
+	if cut.GetMaxFiles() > 0 {
+		line += fmt.Sprintf(", at most %s per batch", Count(int64(cut.GetMaxFiles()), "file", "files"))
+	}
+	return line
+}
+
+func writeStep(to io.Writer, what string, step *pb.Step) {
+	switch p := step.GetProcessor().(type) {
+	case *pb.Step_Sql:
+		fmt.Fprintf(to, "  %s: sql\n%s\n", what, Indent(p.Sql.GetQuery(), "    "))
+	case *pb.Step_Command:
+		fmt.Fprintf(to, "  %s: command %s\n", what, strings.ReplaceAll(commandLine(p.Command), "\n", "\n    "))
+	case *pb.Step_Python:
+		each := "record"
+		if p.Python.GetOptions().GetBatches() {
+			each = "batch"
+		}
+		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, Plain(p.Python.GetFunction()), each)
+	case *pb.Step_Stream:
+		for _, s := range slices.Concat(p.Stream.GetRows(), p.Stream.GetPartial()) {
+			writeStep(to, what, s)
+		}
+		if combine := p.Stream.GetCombine(); combine != nil {
+			writeStep(to, "merges its state with", combine)
+		}
+		for _, s := range p.Stream.GetMerge() {
+			writeStep(to, "makes results with", s)
+		}
+	case *pb.Step_Repeat:
+		fmt.Fprintf(to, "  %s: repeat stages %d to %d, with stage %d in place of stage %d\n", what,
+			p.Repeat.GetFirst(), p.Repeat.GetLast(), p.Repeat.GetAfter(), p.Repeat.GetBefore())
+	case *pb.Step_Unite:
+		fmt.Fprintf(to, "  %s: unite the columns of the results\n", what)
+	case *pb.Step_Read:
+		fmt.Fprintf(to, "  %s: read the text as records\n", what)
+	case *pb.Step_Function:
+		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, Plain(p.Function.GetName()), api.ShortName(p.Function.GetPhase()))
+	case *pb.Step_Pair:
+		if p.Pair.GetJoin() {
+			fmt.Fprintf(to, "  %s: join keys and values to lines\n", what)
+		} else {
+			fmt.Fprintf(to, "  %s: split each line at its first tab\n", what)
+		}
+	case *pb.Step_Encode:
+		each := ""
+		if columns := p.Encode.GetPartitionBy(); len(columns) > 0 {
+			each = ", one file for each " + Plain(strings.Join(columns, ", "))
+		}
+		fmt.Fprintf(to, "  %s: write %s%s\n", what, api.ShortName(p.Encode.GetFormat()), each)
+	}
+}
+
+// commandLine returns a program and its arguments, quoted as for a shell.
+func commandLine(c *pb.CommandStep) string {
+	words := make([]string, len(c.GetArgv()))
+	for i, word := range c.GetArgv() {
+		words[i] = word
+		if split, err := api.SplitCommand(word); err != nil || len(split) != 1 || split[0] != word {
+			words[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+		}
+	}
+	return strings.Join(words, " ")
+}

@@ -1,0 +1,45 @@
+package view
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// WorkerTable lists workers.
+func WorkerTable(workers []*pb.Worker) *Table {
+	t := &Table{Columns: []Column{
+		{Title: "NAME"}, {Title: "STATE"}, {Title: "SESSION", Optional: 2}, {Title: "GOSSIP", Optional: 2},
+		{Title: "SLOTS", Right: true}, {Title: "RUNNING", Right: true, Optional: 2}, {Title: "WAITING", Right: true, Optional: 5},
+		{Title: "DONE", Right: true, Optional: 4}, {Title: "FAILED", Right: true, Optional: 4},
+		{Title: "ZONE", Optional: 6}, {Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
+	}}
+	for _, w := range workers {
+		t.Add(w.GetName(), api.ShortName(w.GetState()), opinion(w.GetSessionOpinion()), opinion(w.GetGossipOpinion()),
+			number(w.GetSlots()), number(w.GetRunning()), number(w.GetWaiting()),
+			Grouped(w.GetDone()), Grouped(w.GetFailed()),
+			w.GetZone(), Labels(w.GetLabels()), w.GetVersion(), w.GetReason())
+	}
+	return t
+}
+
+// opinion names a worker's health according to its session or to gossip.
+func opinion(o protoreflect.Enum) string { return cmp.Or(api.ShortName(o), "none") }
+
+func number(n uint32) string { return strconv.FormatUint(uint64(n), 10) }
+
+// Labels formats labels, sorted by name: disk=ssd,gpu=yes.
+func Labels(labels map[string]string) string {
+	words := make([]string, 0, len(labels))
+	for _, name := range slices.Sorted(maps.Keys(labels)) {
+		words = append(words, name+"="+labels[name])
+	}
+	return strings.Join(words, ",")
+}

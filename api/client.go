@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -25,6 +26,7 @@ type Client struct {
 	fleet  pb.FleetServiceClient
 	conn   grpc.ClientConnInterface
 	leader *leaderConn // nil if the caller owns conn
+	stale  bool        // see AllowStale
 }
 
 // Dial returns a client of the coordinator at addr ("host:port"). It uses no TLS unless an
@@ -65,9 +67,18 @@ func (c *Client) Close() error {
 	return c.leader.Close()
 }
 
+// AllowStale returns a client for polling, which shares c's connections. The leader answers its
+// Get, List, Find, Explain, Running, Workers and Fleet from memory, without a write to the store.
+// Around a failover, an answer may be outdated, or show a change that is then lost.
+func (c *Client) AllowStale() *Client {
+	polling := *c
+	polling.stale = true
+	return &polling
+}
+
 // Get returns the current state of a job.
 func (c *Client) Get(ctx context.Context, id string) (*pb.Job, error) {
-	response, err := c.jobs.GetJob(ctx, &pb.GetJobRequest{Id: id})
+	response, err := c.jobs.GetJob(ctx, &pb.GetJobRequest{Id: id, AllowStale: c.stale})
 	return response.GetJob(), clientError(err)
 }
 
@@ -79,7 +90,9 @@ func (c *Client) List(ctx context.Context, limit int) ([]*pb.Job, error) {
 
 // Find lists the jobs that match a filter, newest first.
 func (c *Client) Find(ctx context.Context, filter *pb.ListJobsRequest) ([]*pb.Job, error) {
-	response, err := c.jobs.ListJobs(ctx, filter)
+	request := &pb.ListJobsRequest{AllowStale: c.stale}
+	proto.Merge(request, filter)
+	response, err := c.jobs.ListJobs(ctx, request)
 	return response.GetJobs(), clientError(err)
 }
 
@@ -116,13 +129,13 @@ func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, er
 
 // Explain returns a job's plan, and why its batches are waiting.
 func (c *Client) Explain(ctx context.Context, id string) (*pb.ExplainJobResponse, error) {
-	response, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id})
+	response, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id, AllowStale: c.stale})
 	return response, clientError(err)
 }
 
 // Running returns up to 1,000 of a job's leased batches, oldest first.
 func (c *Client) Running(ctx context.Context, id string) ([]*pb.RunningBatch, error) {
-	response, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id, Running: true})
+	response, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id, Running: true, AllowStale: c.stale})
 	return response.GetRunning(), clientError(err)
 }
 

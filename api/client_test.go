@@ -268,18 +268,6 @@ func TestResultOfAFailedJob(t *testing.T) {
 	}
 }
 
-// A resumed stream starts with a header, which shows whether the job has restarted.
-func TestResultOfARestartedJob(t *testing.T) {
-	second := &pb.ReadResultResponse{Header: &pb.ResultHeader{Restarted: true}, Data: []byte("new"), BeginsOutput: true}
-	r, err := (&fakeCoordinator{result: append(resultMessages()[:2], second)}).client(t).Result(t.Context(), "j")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got, err := io.ReadAll(r); string(got) != "a1a2" || err == nil || CodeOf(err) != Stale {
-		t.Errorf("got %q, %v; want a1a2 and STALE", got, err)
-	}
-}
-
 func TestEmptyResult(t *testing.T) {
 	r, err := (&fakeCoordinator{}).client(t).Result(t.Context(), "j")
 	if err != nil {

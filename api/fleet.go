@@ -39,7 +39,7 @@ func (c *Client) Workers(ctx context.Context) ([]*pb.Worker, error) {
 
 // Fleet returns the workers, and the number of workers needed to finish all jobs in time.
 func (c *Client) Fleet(ctx context.Context) (*pb.ListWorkersResponse, error) {
-	response, err := c.fleet.ListWorkers(ctx, &pb.ListWorkersRequest{})
+	response, err := c.fleet.ListWorkers(ctx, &pb.ListWorkersRequest{AllowStale: c.stale})
 	return response, clientError(err)
 }
 
@@ -58,7 +58,12 @@ func (c *Client) Drain(ctx context.Context, selector *pb.WorkerSelector, within 
 // DrainCoordinator asks the leader to hand over to a standby and exit. It returns the
 // addresses of both.
 func (c *Client) DrainCoordinator(ctx context.Context) (leader, next string, err error) {
-	response, err := c.fleet.DrainCoordinator(ctx, &pb.DrainCoordinatorRequest{})
+	// The request names the leader, so that a repeated call doesn't drain its successor.
+	now, err := c.fleet.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{Leader: true})
+	if err != nil {
+		return "", "", clientError(err)
+	}
+	response, err := c.fleet.DrainCoordinator(ctx, &pb.DrainCoordinatorRequest{Address: now.GetAddress(), Term: now.GetTerm()})
 	return response.GetEnds(), response.GetNext(), clientError(err)
 }
 

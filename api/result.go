@@ -13,7 +13,7 @@ import (
 
 // Result streams a job's result in source order. One goroutine reads it once, either as an
 // io.Reader or with Outputs. If the connection breaks, Result reconnects and resumes until its
-// context ends.
+// context ends. If the job was retried meanwhile, Result ends with an error of code Conflict.
 type Result struct {
 	client *Client
 	ctx    context.Context
@@ -70,9 +70,7 @@ func (r *Result) Close() error {
 func (r *Result) receive() error {
 	for r.err == nil {
 		message, err := r.next()
-		switch h := message.GetHeader(); {
-		case h != nil && r.header != nil && h.GetRestarted() != r.header.GetRestarted():
-			r.err = Restarted(r.id)
+		switch {
 		case err == nil:
 			r.take(message)
 			return nil
@@ -89,11 +87,14 @@ func (r *Result) receive() error {
 
 func (r *Result) next() (message *pb.ReadResultResponse, err error) {
 	if r.stream == nil {
-		skip := r.outputs
+		request := &pb.ReadResultRequest{Id: r.id, SkipOutputs: r.outputs}
 		if r.repeatsStart {
-			skip--
+			request.SkipOutputs--
 		}
-		r.stream, err = r.client.jobs.ReadResult(r.ctx, &pb.ReadResultRequest{Id: r.id, SkipOutputs: skip})
+		if r.header != nil {
+			request.Version = &r.header.Version
+		}
+		r.stream, err = r.client.jobs.ReadResult(r.ctx, request)
 		if err != nil {
 			return nil, err
 		}

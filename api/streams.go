@@ -87,14 +87,17 @@ func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb
 }
 
 // DeadLetters returns the bad records that a job has skipped so far, oldest first. It
-// reconnects and resumes if the connection breaks. An error ends the sequence.
+// reconnects and resumes if the connection breaks. An error ends the sequence; its code is
+// Conflict if letters were retried or dropped during the read.
 func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadLetter, error] {
 	return func(yield func(*pb.DeadLetter, error) bool) {
 		received, delivered := 0, 0 // letters of the current stream, and letters that the caller has
+		request := &pb.ReadDeadLettersRequest{Id: id}
 		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadDeadLettersClient, error) {
 			received = 0
-			return c.jobs.ReadDeadLetters(ctx, &pb.ReadDeadLettersRequest{Id: id})
+			return c.jobs.ReadDeadLetters(ctx, request)
 		}, func(m *pb.ReadDeadLettersResponse) bool {
+			request = &pb.ReadDeadLettersRequest{Id: id, Version: &m.Version}
 			for _, letter := range m.GetLetters() {
 				if received++; received > delivered && !yield(letter, nil) {
 					return false

@@ -69,7 +69,7 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 		return nil, clientError(err)
 	}
 	if request.Key == "" {
-		request.Key = rand.Text()
+		request.Key, request.TemporaryKey = rand.Text(), true
 	}
 	response, err := c.jobs.SubmitJob(traced(ctx), request)
 	return response.GetJob(), clientError(err)

@@ -138,12 +138,21 @@ func (l *leader) later(f func()) {
 // ask calls f in the owner's goroutine. It returns f's result when all facts so far are durable, or
 // an error when the store fails.
 func ask[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
-	return answered(ctx, l, l.try, f)
+	return answered(ctx, l, l.try, l.dispatcher.Promise, f)
+}
+
+// query is ask for a call that changes nothing. If the caller allows a stale answer, query returns
+// f's result at once, and writes no log entry.
+func query[T any](ctx context.Context, l *leader, allowStale bool, f func() (T, error)) (T, error) {
+	if allowStale {
+		return answered(ctx, l, l.try, func(reply func()) { reply() }, f)
+	}
+	return ask(ctx, l, f)
 }
 
 // askAgain is ask for a stream that is already admitted. It waits if the inbox is full.
 func askAgain[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
-	return answered(ctx, l, l.post, f)
+	return answered(ctx, l, l.post, l.dispatcher.Promise, f)
 }
 
 // askLeader finds the leader and calls ask. It is for calls that name no job.
@@ -165,25 +174,26 @@ func askJob[T any](ctx context.Context, l *leader, id plan.JobID, f func(*state.
 	})
 }
 
-func answered[T any](ctx context.Context, l *leader, send func(context.Context, func()) error, f func() (T, error)) (T, error) {
+// answered has the owner call f. Send queues the call, and schedule decides when the reply may leave.
+func answered[T any](ctx context.Context, l *leader, send func(context.Context, func()) error, schedule func(reply func()), f func() (T, error)) (T, error) {
 	var none, value T
 	var refusal error
 	up := l.uptime.Load().ctx
 	if up.Err() != nil {
 		return none, clientError(context.Cause(up))
 	}
-	durable := make(chan struct{})
+	replied := make(chan struct{})
 	err := send(ctx, func() {
 		if up.Err() == nil {
 			value, refusal = f()
-			l.dispatcher.Promise(func() { close(durable) })
+			schedule(func() { close(replied) })
 		}
 	})
 	if err != nil {
 		return none, clientError(err)
 	}
 	select {
-	case <-durable:
+	case <-replied:
 		return value, refusal
 	case <-up.Done():
 		why := *api.AsError(context.Cause(up))

@@ -32,8 +32,12 @@ type fleetService struct {
 }
 
 // ListWorkers lists all workers that the coordinator or gossip knows.
-func (s *fleetService) ListWorkers(ctx context.Context, _ *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
-	return askLeader(ctx, s.c, func(l *leader) (*pb.ListWorkersResponse, error) {
+func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
+	l, err := s.c.leading(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return query(ctx, l, r.GetAllowStale(), func() (*pb.ListWorkersResponse, error) {
 		list := &pb.ListWorkersResponse{}
 		workers := l.ledger.Workers(l.now)
 		for _, v := range workers {

@@ -206,7 +206,7 @@ func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJo
 	if err != nil {
 		return nil, err
 	}
-	view, err := ask(ctx, l, func() (func() *pb.Job, error) { return l.namedView(id) })
+	view, err := query(ctx, l, r.GetAllowStale(), func() (func() *pb.Job, error) { return l.namedView(id) })
 	if err != nil {
 		return nil, err
 	}
@@ -222,7 +222,11 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 		return (!r.GetLive() || !j.Phase.Over()) && (r.GetUser() == "" || r.GetUser() == j.Settings.User) &&
 			(!r.GetChangeable() || s.c.config.Access.allows(ctx, ownershipOf(j.Settings), toChange))
 	}
-	return askLeader(ctx, s.c, func(l *leader) (*pb.ListJobsResponse, error) {
+	l, err := s.c.leading(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return query(ctx, l, r.GetAllowStale(), func() (*pb.ListJobsResponse, error) {
 		list := &pb.ListJobsResponse{}
 		for _, v := range l.ledger.Jobs(int(cmp.Or(r.GetLimit(), defaultListed)), match, l.now) {
 			view := wire.Job(v, l.names.name(v.ID))
@@ -300,7 +304,7 @@ func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*
 	}
 	var list *pb.FileList
 	var running []why.Lease
-	explained, err := ask(ctx, l, func() (*pb.ExplainJobResponse, error) {
+	explained, err := query(ctx, l, r.GetAllowStale(), func() (*pb.ExplainJobResponse, error) {
 		v, ok := l.ledger.Job(id, l.now)
 		if !ok {
 			return nil, l.unknown(id)
@@ -325,7 +329,7 @@ func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStrea
 	if err != nil {
 		return err
 	}
-	return l.read(stream.Context(), id, r.GetSkipOutputs(), &messages{stream: stream})
+	return l.read(stream.Context(), id, r, &messages{stream: stream})
 }
 
 // ReadDeadLetters streams the records that a job has set aside.
@@ -334,7 +338,7 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 	if err != nil {
 		return err
 	}
-	return l.subscribe(stream.Context(), id, l.readers, func(ctx context.Context, _ *subscriber) error { return l.letters(ctx, id, stream) })
+	return l.subscribe(stream.Context(), id, l.readers, func(ctx context.Context, _ *subscriber) error { return l.letters(ctx, id, r.Version, stream) })
 }
 
 // DropDeadLetters deletes a job's dead letters.

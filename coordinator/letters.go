@@ -2,11 +2,14 @@ package coordinator
 
 import (
 	"context"
+	"fmt"
+	"hash/fnv"
 	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -16,12 +19,13 @@ import (
 // letterReading is one client's read of a job's dead letters. It covers the letters that existed
 // when it began.
 type letterReading struct {
-	l      *leader
-	id     plan.JobID
-	at     plan.Position // the end of the parts found so far
-	end    plan.Position // the end of the read
-	gone   cut.Set       // letters that were retried
-	stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]
+	l       *leader
+	id      plan.JobID
+	version *uint64       // of the letters that the client has; nil before the first
+	at      plan.Position // the end of the parts found so far
+	end     plan.Position // the end of the read
+	gone    cut.Set       // letters that were retried
+	stream  grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]
 
 	waiting *pb.ReadDeadLettersResponse
 	bytes   int // the size of waiting
@@ -34,19 +38,22 @@ type letterPart struct {
 	from plan.Position
 }
 
-// letters streams a job's dead letters.
-func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
-	r := &letterReading{l: l, id: id, stream: stream, waiting: &pb.ReadDeadLettersResponse{}}
+// letters streams a job's dead letters. Version is nil unless the client resumes a read.
+func (l *leader) letters(ctx context.Context, id plan.JobID, version *uint64, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
+	r := &letterReading{l: l, id: id, version: version, stream: stream, waiting: &pb.ReadDeadLettersResponse{}}
 	r.buffer = l.c.newFrameBuffer(ctx)
 	defer r.buffer.close()
 	parts, err := askJob(ctx, l, id, func(sj *state.Job) ([]letterPart, error) {
-		r.end = sj.Letters.Width
+		r.end, r.gone.List = sj.Letters.Width, slices.Clone(sj.Gone.List)
+		if r.version == nil {
+			r.version = proto.Uint64(lettersVersion(sj))
+		}
 		return r.find()
 	})
 	for err == nil && len(parts) > 0 {
 		for _, part := range parts {
 			if err := r.pass(ctx, part); err != nil {
-				return err
+				return l.orChanged(ctx, err, r.check)
 			}
 		}
 		parts, err = askAgain(ctx, l, r.find)
@@ -57,14 +64,33 @@ func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerS
 	return r.send()
 }
 
+// lettersVersion identifies a job's list of dead letters. It changes when letters leave the list or
+// return to it, and stays the same when letters are added at its end.
+func lettersVersion(sj *state.Job) uint64 {
+	h, dropped := fnv.New64a(), sj.Letters.Width-sj.Letters.Done.Size
+	fmt.Fprintln(h, sj.Basis, dropped, sj.Gone.List)
+	return h.Sum64()
+}
+
+// check returns an error if the letters are gone, or are no longer the ones that the client began to
+// read. It is called by the owner.
+func (r *letterReading) check() error {
+	switch sj := r.l.ledger.State().Job(r.id); {
+	case sj == nil:
+		return r.l.unknown(r.id)
+	case lettersVersion(sj) != *r.version:
+		return api.Errorf(api.Conflict, "the dead letters of job %s were retried or dropped while you were reading them; read them again", r.l.names.name(r.id))
+	}
+	return nil
+}
+
 // find returns the next parts, or none at the end. It is called by the owner. Only the last part
 // can grow, so no part is returned twice.
 func (r *letterReading) find() (parts []letterPart, err error) {
-	sj := r.l.ledger.State().Job(r.id)
-	if sj == nil {
-		return nil, r.l.unknown(r.id)
+	if err := r.check(); err != nil {
+		return nil, err
 	}
-	r.gone.List = slices.Clone(sj.Gone.List)
+	sj := r.l.ledger.State().Job(r.id)
 	list := sj.Letters.Done.List
 	for i := sj.Letters.Done.After(r.at); r.at < r.end && i < len(list) && list[i].From < r.end && len(parts) < partsAtOnce; i++ {
 		parts = append(parts, letterPart{list[i].Value, list[i].From})
@@ -107,6 +133,7 @@ func (r *letterReading) send() error {
 	if len(r.waiting.GetLetters()) == 0 {
 		return nil
 	}
+	r.waiting.Version = *r.version
 	err := r.stream.Send(r.waiting)
 	r.waiting, r.bytes = &pb.ReadDeadLettersResponse{}, 0
 	return err

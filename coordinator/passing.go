@@ -114,7 +114,7 @@ func (s *flightService) Get(ctx context.Context, name string, pass func([]byte) 
 }
 
 func (l *leader) readRecords(ctx context.Context, id plan.JobID, to *records) error {
-	err := l.read(ctx, id, 0, to)
+	err := l.read(ctx, id, &pb.ReadResultRequest{}, to)
 	if err == nil && to.schema == nil {
 		err = api.Errorf(api.Conflict, "the result of job %s is empty, and its columns are not known", to.name)
 	}

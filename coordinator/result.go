@@ -3,11 +3,14 @@ package coordinator
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -53,15 +56,15 @@ type reading struct {
 	id plan.JobID
 	to resultWriter
 
-	opened bool          // at and skip are set; belongs to the owner
-	basis  uint64        // the job's Basis at that time
-	at     plan.Position // the end of the parts found so far
-	skip   int64         // outputs that the client already has
-	headed bool
-	sent   int64 // bytes of frames
-	parts  int64 // parts sent
-	behind []delivered
-	buffer frameBuffer
+	version *uint64       // the job's Basis when the client got its first header; nil before
+	opened  bool          // at and skip are set; belongs to the owner
+	at      plan.Position // the end of the parts found so far
+	skip    int64         // outputs that the client already has
+	headed  bool
+	sent    int64 // bytes of frames
+	parts   int64 // parts sent
+	behind  []delivered
+	buffer  frameBuffer
 }
 
 // delivered is a position in a result, with the bytes and parts sent up to it.
@@ -86,9 +89,9 @@ type found struct {
 	last   bool
 }
 
-// read writes the result of a job, skipping its first outputs.
-func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to resultWriter) error {
-	r := &reading{l: l, id: id, to: to, skip: int64(min(skip, 1<<62)), buffer: l.c.newFrameBuffer(ctx)}
+// read writes the result of a job, from the position in the request.
+func (l *leader) read(ctx context.Context, id plan.JobID, from *pb.ReadResultRequest, to resultWriter) error {
+	r := &reading{l: l, id: id, to: to, version: from.Version, skip: int64(min(from.GetSkipOutputs(), 1<<62)), buffer: l.c.newFrameBuffer(ctx)}
 	return l.subscribe(ctx, id, l.readers, r.run)
 }
 
@@ -105,7 +108,7 @@ func (r *reading) run(ctx context.Context, sub *subscriber) error {
 			return endError(next.failed())
 		}
 		if err = r.pass(ctx, next); err != nil {
-			return r.orRestarted(ctx, err)
+			return r.l.orChanged(ctx, err, r.check)
 		} else if next.last {
 			break
 		}
@@ -119,26 +122,31 @@ func (r *reading) run(ctx context.Context, sub *subscriber) error {
 	return err
 }
 
-// orRestarted replaces a read error if the job has started again: a restart deletes the outputs.
-func (r *reading) orRestarted(ctx context.Context, err error) error {
-	restarted, _ := askAgain(ctx, r.l, func() (bool, error) { return r.restarted(), nil })
-	if restarted {
-		return api.Restarted(r.l.names.name(r.id))
-	}
-	return err
+// orChanged replaces a read error by its cause, if check finds one: a restart, a retry or a removal
+// deletes objects that a reader has yet to open. The owner calls check.
+func (l *leader) orChanged(ctx context.Context, err error, check func() error) error {
+	cause, _ := askAgain(ctx, l, func() (error, error) { return check(), nil })
+	return cmp.Or(cause, err)
 }
 
-// restarted reports whether the job has started again since the reader got its first part.
-// It is called by the owner.
-func (r *reading) restarted() bool {
-	sj := r.l.ledger.State().Job(r.id)
-	return r.opened && sj != nil && sj.Settings.Once && sj.Basis != r.basis
+// check returns an error if the result is gone, or is no longer the one that the client began to
+// read. It is called by the owner.
+func (r *reading) check() error {
+	switch sj := r.l.ledger.State().Job(r.id); {
+	case sj == nil:
+		return r.l.unknown(r.id)
+	case r.version == nil || *r.version == sj.Basis:
+		return nil
+	case sj.Settings.Once: // such a job can't be retried
+		return api.Restarted(r.l.names.name(r.id))
+	}
+	return api.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.names.name(r.id))
 }
 
 // report gives the ledger the reader's progress, unless that belongs to a discarded result.
 func (r *reading) report(e ledger.Event) {
 	r.l.later(func() {
-		if !r.restarted() {
+		if r.check() == nil {
 			r.l.step(e)
 		}
 	})
@@ -157,17 +165,14 @@ func (l *leader) readable(sj *state.Job) error {
 
 // find returns the next piece of the result. It is called by the owner.
 func (r *reading) find() (found, error) {
+	if err := r.check(); err != nil {
+		return found{}, err
+	}
 	l := r.l
 	sj := l.ledger.State().Job(r.id)
-	if sj == nil {
-		return found{}, l.unknown(r.id)
-	}
 	if sj.Phase == state.PhaseFailed || sj.Phase == state.PhaseCancelled {
 		view, err := l.namedView(r.id)
 		return found{failed: view}, err
-	}
-	if r.restarted() {
-		return found{}, api.Restarted(l.names.name(r.id))
 	}
 	g, done := sj.Result(), sj.Phase == state.PhaseDone
 	if g == nil || !done && !sj.Settings.Once {
@@ -181,7 +186,7 @@ func (r *reading) find() (found, error) {
 	}
 	f := found{once: sj.Settings.Once}
 	if !r.headed {
-		f.header = &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: sj.Plan.ResultColumns, Restarted: sj.RestartedBy != nil}
+		f.header = &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: sj.Plan.ResultColumns, Version: sj.Basis}
 		f.kind = sj.StagePlan(sj.ResultStage()).Output
 	}
 	list := g.Done.List
@@ -196,12 +201,9 @@ func (r *reading) find() (found, error) {
 // open sets the reader's start, and checks that the rest of the result still exists.
 func (r *reading) open(sj *state.Job) error {
 	if !r.opened {
-		r.opened, r.basis = true, sj.Basis
+		r.opened, r.version = true, proto.Uint64(sj.Basis)
 		r.skip -= sj.ReadOutputs
 		r.at = sj.Read
-	}
-	if r.basis != sj.Basis {
-		return api.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.names.name(r.id))
 	}
 	if r.skip < 0 || r.at < sj.Read {
 		return api.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.names.name(r.id))

@@ -427,7 +427,9 @@ func (x *Worker) GetFailed() int64 {
 
 // ListWorkersRequest asks for all workers.
 type ListWorkersRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// See GetJobRequest.allow_stale.
+	AllowStale    bool `protobuf:"varint,1,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -460,6 +462,13 @@ func (x *ListWorkersRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ListWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListWorkersRequest) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ListWorkersRequest) GetAllowStale() bool {
+	if x != nil {
+		return x.AllowStale
+	}
+	return false
 }
 
 // ListWorkersResponse answers ListWorkers.
@@ -867,9 +876,14 @@ func (x *UncordonWorkersResponse) GetWorkers() []*Worker {
 	return nil
 }
 
-// DrainCoordinatorRequest is empty.
+// DrainCoordinatorRequest names the leader to stop, as DescribeCoordinator reports it. If another
+// coordinator leads a later term, the call succeeds without an effect.
 type DrainCoordinatorRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The leader's address.
+	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	// The leader's term.
+	Term          uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -902,6 +916,20 @@ func (x *DrainCoordinatorRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use DrainCoordinatorRequest.ProtoReflect.Descriptor instead.
 func (*DrainCoordinatorRequest) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *DrainCoordinatorRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *DrainCoordinatorRequest) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
 }
 
 // DrainCoordinatorResponse answers DrainCoordinator.
@@ -959,9 +987,11 @@ func (x *DrainCoordinatorResponse) GetNext() string {
 	return ""
 }
 
-// DescribeCoordinatorRequest is empty.
+// DescribeCoordinatorRequest asks for a coordinator's state.
 type DescribeCoordinatorRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Describe the leader. A standby then redirects the call, as it does other calls.
+	Leader        bool `protobuf:"varint,1,opt,name=leader,proto3" json:"leader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -996,6 +1026,13 @@ func (*DescribeCoordinatorRequest) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
 }
 
+func (x *DescribeCoordinatorRequest) GetLeader() bool {
+	if x != nil {
+		return x.Leader
+	}
+	return false
+}
+
 // DescribeCoordinatorResponse is the state of one coordinator.
 type DescribeCoordinatorResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1005,8 +1042,14 @@ type DescribeCoordinatorResponse struct {
 	Term uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	// Why it doesn't lead, or why it can't serve as the leader; empty for a healthy leader.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// The version of its binary. Older coordinators leave it empty.
-	Version       string `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`
+	// The version of its binary.
+	Version string `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`
+	// Its advertised address.
+	Address string `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`
+	// The name of the log in its store; empty until it has read or written an entry.
+	Log string `protobuf:"bytes,6,opt,name=log,proto3" json:"log,omitempty"`
+	// The number of the last log entry that it has read or written.
+	Entry         uint64 `protobuf:"varint,7,opt,name=entry,proto3" json:"entry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1067,6 +1110,27 @@ func (x *DescribeCoordinatorResponse) GetVersion() string {
 		return x.Version
 	}
 	return ""
+}
+
+func (x *DescribeCoordinatorResponse) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *DescribeCoordinatorResponse) GetLog() string {
+	if x != nil {
+		return x.Log
+	}
+	return ""
+}
+
+func (x *DescribeCoordinatorResponse) GetEntry() uint64 {
+	if x != nil {
+		return x.Entry
+	}
+	return 0
 }
 
 // BanRequest names a person, a worker or a token.
@@ -1285,8 +1349,10 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x06failed\x18\x15 \x01(\x03R\x06failed\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x14\n" +
-	"\x12ListWorkersRequest\"\x8e\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"5\n" +
+	"\x12ListWorkersRequest\x12\x1f\n" +
+	"\vallow_stale\x18\x01 \x01(\bR\n" +
+	"allowStale\"\x8e\x01\n" +
 	"\x13ListWorkersResponse\x12-\n" +
 	"\aworkers\x18\x01 \x03(\v2\x13.millrace.v1.WorkerR\aworkers\x12!\n" +
 	"\fwanted_slots\x18\x02 \x01(\rR\vwantedSlots\x12%\n" +
@@ -1309,17 +1375,23 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x16UncordonWorkersRequest\x125\n" +
 	"\aworkers\x18\x01 \x01(\v2\x1b.millrace.v1.WorkerSelectorR\aworkers\"H\n" +
 	"\x17UncordonWorkersResponse\x12-\n" +
-	"\aworkers\x18\x01 \x03(\v2\x13.millrace.v1.WorkerR\aworkers\"\x19\n" +
-	"\x17DrainCoordinatorRequest\"B\n" +
+	"\aworkers\x18\x01 \x03(\v2\x13.millrace.v1.WorkerR\aworkers\"G\n" +
+	"\x17DrainCoordinatorRequest\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\"B\n" +
 	"\x18DrainCoordinatorResponse\x12\x12\n" +
 	"\x04ends\x18\x01 \x01(\tR\x04ends\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next\"\x1c\n" +
-	"\x1aDescribeCoordinatorRequest\"y\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\"4\n" +
+	"\x1aDescribeCoordinatorRequest\x12\x16\n" +
+	"\x06leader\x18\x01 \x01(\bR\x06leader\"\xbb\x01\n" +
 	"\x1bDescribeCoordinatorResponse\x12\x14\n" +
 	"\x05leads\x18\x01 \x01(\bR\x05leads\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x18\n" +
-	"\aversion\x18\x04 \x01(\tR\aversion\"4\n" +
+	"\aversion\x18\x04 \x01(\tR\aversion\x12\x18\n" +
+	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x10\n" +
+	"\x03log\x18\x06 \x01(\tR\x03log\x12\x14\n" +
+	"\x05entry\x18\a \x01(\x04R\x05entry\"4\n" +
 	"\n" +
 	"BanRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +

@@ -47,7 +47,7 @@ type FleetServiceClient interface {
 	// UncordonWorkers lets cordoned workers get leases again.
 	UncordonWorkers(ctx context.Context, in *UncordonWorkersRequest, opts ...grpc.CallOption) (*UncordonWorkersResponse, error)
 	// DrainCoordinator stops the leader, and a standby takes over all jobs. FAILED_PRECONDITION:
-	// there is no standby.
+	// no standby follows the leader's log. A repeated call doesn't stop the successor.
 	DrainCoordinator(ctx context.Context, in *DrainCoordinatorRequest, opts ...grpc.CallOption) (*DrainCoordinatorResponse, error)
 	// DescribeCoordinator returns the state of the coordinator that is called. Unlike
 	// other calls, it works on a standby and while the store fails.
@@ -164,7 +164,7 @@ type FleetServiceServer interface {
 	// UncordonWorkers lets cordoned workers get leases again.
 	UncordonWorkers(context.Context, *UncordonWorkersRequest) (*UncordonWorkersResponse, error)
 	// DrainCoordinator stops the leader, and a standby takes over all jobs. FAILED_PRECONDITION:
-	// there is no standby.
+	// no standby follows the leader's log. A repeated call doesn't stop the successor.
 	DrainCoordinator(context.Context, *DrainCoordinatorRequest) (*DrainCoordinatorResponse, error)
 	// DescribeCoordinator returns the state of the coordinator that is called. Unlike
 	// other calls, it works on a standby and while the store fails.

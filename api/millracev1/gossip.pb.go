@@ -38,7 +38,10 @@ type MemberMetadata struct {
 	Version string `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
 	// The term in which a coordinator leads, or 0. A coordinator always sets it, so that the size of
 	// its metadata doesn't change.
-	Term          *uint64 `protobuf:"fixed64,6,opt,name=term,proto3,oneof" json:"term,omitempty"`
+	Term *uint64 `protobuf:"fixed64,6,opt,name=term,proto3,oneof" json:"term,omitempty"`
+	// The name of the log that a coordinator leads, in 16 bytes; zeros if it doesn't lead. Leaders with
+	// different names use different stores.
+	Log           []byte `protobuf:"bytes,7,opt,name=log,proto3" json:"log,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -115,18 +118,26 @@ func (x *MemberMetadata) GetTerm() uint64 {
 	return 0
 }
 
+func (x *MemberMetadata) GetLog() []byte {
+	if x != nil {
+		return x.Log
+	}
+	return nil
+}
+
 var File_millrace_v1_gossip_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x18millrace/v1/gossip.proto\x12\vmillrace.v1\"\xa8\x01\n" +
+	"\x18millrace/v1/gossip.proto\x12\vmillrace.v1\"\xba\x01\n" +
 	"\x0eMemberMetadata\x12\x12\n" +
 	"\x04role\x18\x01 \x01(\tR\x04role\x12\x1c\n" +
 	"\taddresses\x18\x02 \x03(\tR\taddresses\x12\x14\n" +
 	"\x05slots\x18\x03 \x01(\x04R\x05slots\x12\x12\n" +
 	"\x04zone\x18\x04 \x01(\tR\x04zone\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\tR\aversion\x12\x17\n" +
-	"\x04term\x18\x06 \x01(\x06H\x00R\x04term\x88\x01\x01B\a\n" +
+	"\x04term\x18\x06 \x01(\x06H\x00R\x04term\x88\x01\x01\x12\x10\n" +
+	"\x03log\x18\a \x01(\fR\x03logB\a\n" +
 	"\x05_termB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (

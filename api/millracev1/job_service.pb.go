@@ -609,7 +609,10 @@ type SubmitJobRequest struct {
 	// With keep_for 0: the client can discard the rows that it has read, for example because
 	// they go to a temporary file. The job may then start again with wider column types after
 	// it has sent rows. ReadResult fails with ABORTED, and the client reads from the beginning.
-	Rereads       bool `protobuf:"varint,9,opt,name=rereads,proto3" json:"rereads,omitempty"`
+	Rereads bool `protobuf:"varint,9,opt,name=rereads,proto3" json:"rereads,omitempty"`
+	// The client made up `key`, only to repeat this call if its answer is lost. Such a key outlives
+	// its job by 10 minutes instead of 24 hours, and never displaces other keys.
+	TemporaryKey  bool `protobuf:"varint,10,opt,name=temporary_key,json=temporaryKey,proto3" json:"temporary_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -703,6 +706,13 @@ func (x *SubmitJobRequest) GetFinishBy() *timestamppb.Timestamp {
 func (x *SubmitJobRequest) GetRereads() bool {
 	if x != nil {
 		return x.Rereads
+	}
+	return false
+}
+
+func (x *SubmitJobRequest) GetTemporaryKey() bool {
+	if x != nil {
+		return x.TemporaryKey
 	}
 	return false
 }
@@ -959,7 +969,10 @@ func (x *StartJobResponse) GetJob() *Job {
 type GetJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's ID.
-	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Answer from the leader's memory, without a write to the store. Use it for polling. Around a
+	// failover, the answer may be outdated, or show a change that is then lost.
+	AllowStale    bool `protobuf:"varint,2,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -999,6 +1012,13 @@ func (x *GetJobRequest) GetId() string {
 		return x.Id
 	}
 	return ""
+}
+
+func (x *GetJobRequest) GetAllowStale() bool {
+	if x != nil {
+		return x.AllowStale
+	}
+	return false
 }
 
 // GetJobResponse answers GetJob.
@@ -1057,7 +1077,9 @@ type ListJobsRequest struct {
 	// Only this user's jobs.
 	User string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
 	// Only jobs that the caller may cancel or change.
-	Changeable    bool `protobuf:"varint,4,opt,name=changeable,proto3" json:"changeable,omitempty"`
+	Changeable bool `protobuf:"varint,4,opt,name=changeable,proto3" json:"changeable,omitempty"`
+	// See GetJobRequest.allow_stale.
+	AllowStale    bool `protobuf:"varint,5,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1116,6 +1138,13 @@ func (x *ListJobsRequest) GetUser() string {
 func (x *ListJobsRequest) GetChangeable() bool {
 	if x != nil {
 		return x.Changeable
+	}
+	return false
+}
+
+func (x *ListJobsRequest) GetAllowStale() bool {
+	if x != nil {
+		return x.AllowStale
 	}
 	return false
 }
@@ -1549,7 +1578,9 @@ type ExplainJobRequest struct {
 	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Also return the running batches.
-	Running       bool `protobuf:"varint,2,opt,name=running,proto3" json:"running,omitempty"`
+	Running bool `protobuf:"varint,2,opt,name=running,proto3" json:"running,omitempty"`
+	// See GetJobRequest.allow_stale.
+	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1594,6 +1625,13 @@ func (x *ExplainJobRequest) GetId() string {
 func (x *ExplainJobRequest) GetRunning() bool {
 	if x != nil {
 		return x.Running
+	}
+	return false
+}
+
+func (x *ExplainJobRequest) GetAllowStale() bool {
+	if x != nil {
+		return x.AllowStale
 	}
 	return false
 }
@@ -1832,7 +1870,11 @@ type ReadResultRequest struct {
 	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The number of outputs to skip. A reader uses it to resume after a broken connection.
-	SkipOutputs   uint64 `protobuf:"varint,2,opt,name=skip_outputs,json=skipOutputs,proto3" json:"skip_outputs,omitempty"`
+	SkipOutputs uint64 `protobuf:"varint,2,opt,name=skip_outputs,json=skipOutputs,proto3" json:"skip_outputs,omitempty"`
+	// When a reader resumes: the version in the header that it got first. The call fails if the result
+	// has changed since: with FAILED_PRECONDITION after RetryJob, and with ABORTED after a restart
+	// (see SubmitJobRequest.rereads).
+	Version       *uint64 `protobuf:"varint,3,opt,name=version,proto3,oneof" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1877,6 +1919,13 @@ func (x *ReadResultRequest) GetId() string {
 func (x *ReadResultRequest) GetSkipOutputs() uint64 {
 	if x != nil {
 		return x.SkipOutputs
+	}
+	return 0
+}
+
+func (x *ReadResultRequest) GetVersion() uint64 {
+	if x != nil && x.Version != nil {
+		return *x.Version
 	}
 	return 0
 }
@@ -1952,9 +2001,8 @@ type ResultHeader struct {
 	Format Format `protobuf:"varint,1,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
 	// The columns, if known.
 	Columns []*Column `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
-	// The job has started again with wider column types. If this changes when a reader
-	// resumes, the reader must discard its rows: see SubmitJobRequest.rereads.
-	Restarted     bool `protobuf:"varint,3,opt,name=restarted,proto3" json:"restarted,omitempty"`
+	// Identifies this result of the job. It changes when the job is retried or starts again.
+	Version       uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2003,11 +2051,11 @@ func (x *ResultHeader) GetColumns() []*Column {
 	return nil
 }
 
-func (x *ResultHeader) GetRestarted() bool {
+func (x *ResultHeader) GetVersion() uint64 {
 	if x != nil {
-		return x.Restarted
+		return x.Version
 	}
-	return false
+	return 0
 }
 
 // RemoveJobRequest names a job.
@@ -2097,7 +2145,10 @@ func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
 type ReadDeadLettersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's ID.
-	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// When a reader resumes: the version of the letters that it has. FAILED_PRECONDITION: letters
+	// were retried or dropped since.
+	Version       *uint64 `protobuf:"fixed64,2,opt,name=version,proto3,oneof" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2139,11 +2190,20 @@ func (x *ReadDeadLettersRequest) GetId() string {
 	return ""
 }
 
+func (x *ReadDeadLettersRequest) GetVersion() uint64 {
+	if x != nil && x.Version != nil {
+		return *x.Version
+	}
+	return 0
+}
+
 // ReadDeadLettersResponse is a page of a job's dead letters.
 type ReadDeadLettersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The records.
-	Letters       []*DeadLetter `protobuf:"bytes,1,rep,name=letters,proto3" json:"letters,omitempty"`
+	Letters []*DeadLetter `protobuf:"bytes,1,rep,name=letters,proto3" json:"letters,omitempty"`
+	// Identifies the list of letters. It stays the same while letters are only added.
+	Version       uint64 `protobuf:"fixed64,2,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2183,6 +2243,13 @@ func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
 		return x.Letters
 	}
 	return nil
+}
+
+func (x *ReadDeadLettersResponse) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
 }
 
 // DropDeadLettersRequest names a job.
@@ -2872,7 +2939,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bbisected\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bbisected\x12/\n" +
 	"\x05raced\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05raced\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
-	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\"\xd3\x02\n" +
+	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\"\xf8\x02\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -2882,7 +2949,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\auploads\x18\x06 \x03(\v2\x13.millrace.v1.UploadR\auploads\x12\x1a\n" +
 	"\breplaces\x18\a \x01(\tR\breplaces\x127\n" +
 	"\tfinish_by\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12\x18\n" +
-	"\arereads\x18\t \x01(\bR\arereads\"Q\n" +
+	"\arereads\x18\t \x01(\bR\arereads\x12#\n" +
+	"\rtemporary_key\x18\n" +
+	" \x01(\bR\ftemporaryKey\"Q\n" +
 	"\x11SubmitJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\"O\n" +
@@ -2894,18 +2963,22 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0fStartJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"6\n" +
 	"\x10StartJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\x1f\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"@\n" +
 	"\rGetJobRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"4\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1f\n" +
+	"\vallow_stale\x18\x02 \x01(\bR\n" +
+	"allowStale\"4\n" +
 	"\x0eGetJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"o\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\x90\x01\n" +
 	"\x0fListJobsRequest\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\rR\x05limit\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x12\n" +
 	"\x04user\x18\x03 \x01(\tR\x04user\x12\x1e\n" +
 	"\n" +
 	"changeable\x18\x04 \x01(\bR\n" +
-	"changeable\"8\n" +
+	"changeable\x12\x1f\n" +
+	"\vallow_stale\x18\x05 \x01(\bR\n" +
+	"allowStale\"8\n" +
 	"\x10ListJobsResponse\x12$\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x10.millrace.v1.JobR\x04jobs\"!\n" +
 	"\x0fWatchJobRequest\x12\x0e\n" +
@@ -2924,10 +2997,12 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x10ResumeJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"7\n" +
 	"\x11ResumeJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"=\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"^\n" +
 	"\x11ExplainJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
-	"\arunning\x18\x02 \x01(\bR\arunning\"\xc2\x01\n" +
+	"\arunning\x18\x02 \x01(\bR\arunning\x12\x1f\n" +
+	"\vallow_stale\x18\x03 \x01(\bR\n" +
+	"allowStale\"\xc2\x01\n" +
 	"\x12ExplainJobResponse\x12%\n" +
 	"\x04plan\x18\x01 \x01(\v2\x11.millrace.v1.PlanR\x04plan\x12\x1c\n" +
 	"\tfragments\x18\x02 \x01(\x03R\tfragments\x12\x18\n" +
@@ -2947,25 +3022,32 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05usual\x18\n" +
 	" \x01(\v2\x19.google.protobuf.DurationR\x05usual\x12-\n" +
 	"\x04left\x18\v \x01(\v2\x19.google.protobuf.DurationR\x04left\x12\x18\n" +
-	"\arecords\x18\f \x01(\x03R\arecords\"F\n" +
+	"\arecords\x18\f \x01(\x03R\arecords\"q\n" +
 	"\x11ReadResultRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +
-	"\fskip_outputs\x18\x02 \x01(\x04R\vskipOutputs\"\x80\x01\n" +
+	"\fskip_outputs\x18\x02 \x01(\x04R\vskipOutputs\x12\x1d\n" +
+	"\aversion\x18\x03 \x01(\x04H\x00R\aversion\x88\x01\x01B\n" +
+	"\n" +
+	"\b_version\"\x80\x01\n" +
 	"\x12ReadResultResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.millrace.v1.ResultHeaderR\x06header\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12#\n" +
-	"\rbegins_output\x18\x03 \x01(\bR\fbeginsOutput\"\x88\x01\n" +
+	"\rbegins_output\x18\x03 \x01(\bR\fbeginsOutput\"\x84\x01\n" +
 	"\fResultHeader\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12-\n" +
-	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x1c\n" +
-	"\trestarted\x18\x03 \x01(\bR\trestarted\"\"\n" +
+	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"\"\n" +
 	"\x10RemoveJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x13\n" +
-	"\x11RemoveJobResponse\"(\n" +
+	"\x11RemoveJobResponse\"S\n" +
 	"\x16ReadDeadLettersRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"L\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
+	"\aversion\x18\x02 \x01(\x06H\x00R\aversion\x88\x01\x01B\n" +
+	"\n" +
+	"\b_version\"f\n" +
 	"\x17ReadDeadLettersResponse\x121\n" +
-	"\aletters\x18\x01 \x03(\v2\x17.millrace.v1.DeadLetterR\aletters\"(\n" +
+	"\aletters\x18\x01 \x03(\v2\x17.millrace.v1.DeadLetterR\aletters\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x06R\aversion\"(\n" +
 	"\x16DropDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
 	"\x17DropDeadLettersResponse\"!\n" +
@@ -3211,6 +3293,8 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
 	file_millrace_v1_session_proto_init()
+	file_millrace_v1_job_service_proto_msgTypes[24].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[29].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

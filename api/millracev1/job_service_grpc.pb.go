@@ -75,6 +75,10 @@ type JobServiceClient interface {
 	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
 	// done. Arrow Flight serves it too, with the job's ID as the ticket. Any other result can be read
 	// once, while the job produces it.
+	//
+	// A job doesn't expire while a call reads its result, dead letters or logs, nor for 15 minutes
+	// afterwards, so that the reader can resume. Readers delay the expiry by at most 24 hours.
+	// RemoveJob doesn't wait for them.
 	ReadResult(ctx context.Context, in *ReadResultRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadResultResponse], error)
 	// RemoveJob deletes a job that has ended, and its result.
 	RemoveJob(ctx context.Context, in *RemoveJobRequest, opts ...grpc.CallOption) (*RemoveJobResponse, error)
@@ -347,6 +351,10 @@ type JobServiceServer interface {
 	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
 	// done. Arrow Flight serves it too, with the job's ID as the ticket. Any other result can be read
 	// once, while the job produces it.
+	//
+	// A job doesn't expire while a call reads its result, dead letters or logs, nor for 15 minutes
+	// afterwards, so that the reader can resume. Readers delay the expiry by at most 24 hours.
+	// RemoveJob doesn't wait for them.
 	ReadResult(*ReadResultRequest, grpc.ServerStreamingServer[ReadResultResponse]) error
 	// RemoveJob deletes a job that has ended, and its result.
 	RemoveJob(context.Context, *RemoveJobRequest) (*RemoveJobResponse, error)

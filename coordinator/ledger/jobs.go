@@ -144,12 +144,6 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	}
 	j.batches = max(j.batches, sj.Numbered)
 	l.beginWork(j)
-	if k := j.work; len(l.awaited) > 0 {
-		k.withheld = k.durable.HandedOut
-		if k.scans() {
-			k.withheld = k.layout.Start(k.withheld)
-		}
-	}
 	if d := sj.Settings.Delay.AsDuration(); d > 0 {
 		l.scheduleJob(j, max(sj.Submitted.Add(d), l.now), l.jobDue)
 	}

@@ -104,7 +104,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 			l.packRest(j)
 			l.countEnded(j, 1)
 		} else {
-			l.startJob(j)
+			l.withhold(l.startJob(j))
 		}
 	}
 	if len(l.awaited) > 0 {

@@ -97,6 +97,21 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	return true
 }
 
+// withhold keeps back the positions of an inherited job that the previous leader may have leased,
+// until that leader's workers have reported. Other jobs start at once: a job that is new or still
+// uploading has no old leases, and a retry makes them void.
+func (l *Ledger) withhold(j *job) {
+	if len(l.awaited) == 0 || j.Uploading {
+		return
+	}
+	k := j.work
+	k.withheld = k.durable.HandedOut
+	if k.scans() {
+		k.withheld = k.layout.Start(k.withheld)
+	}
+	l.requeue(j)
+}
+
 // stopAwaiting notes that a worker of the previous leader has attached, or never will.
 func (l *Ledger) stopAwaiting(id plan.WorkerID) {
 	if !l.awaited[id] {

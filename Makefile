@@ -51,8 +51,8 @@ lint: ## Check the format, vet, staticcheck.
 	go vet ./...
 	$(TOOL) staticcheck ./...
 
-upgrade: ## Replace a fleet of an older version while a job runs.
-	scripts/upgrade
+upgrade: ## Upgrade a running cluster from the last release, or from FROM=revision.
+	scripts/upgrade $(FROM)
 
 proto: ## Check the contract: lint, format, breaking changes, generated code.
 	scripts/check-proto
@@ -75,4 +75,4 @@ macos: ## Compile for macOS, without cgo.
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench
 
-check: lint proto nocgo macos test long upgrade race large ## Run everything that CI runs.
+check: lint proto nocgo macos test long race large ## Run everything that CI runs.

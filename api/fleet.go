@@ -15,18 +15,7 @@ const Protocol uint32 = 1
 
 // PlanVersion is listed among a worker's processors, and among the requirements of each stage that
 // it plans. It changes when older workers would misread a plan, and so keeps them off its job.
-const PlanVersion = "plan:2"
-
-// ListProcessor is listed among the processors of a worker that can read a plan's file list.
-const ListProcessor = "plan:list"
-
-// OverflowProcessor is listed among the processors of a worker that can read the large fields of a
-// context or a lease from the store.
-const OverflowProcessor = "plan:overflow"
-
-// GraphProcessor is listed among the processors of a worker that can run a stage with its own reads,
-// scan or partitions, and that can plan a job that is not Basic.
-const GraphProcessor = "plan:graph"
+const PlanVersion = "plan:1"
 
 // MaxInlineFiles is the most fragments that a worker puts into a plan. More go into a file list.
 const MaxInlineFiles = 1_000

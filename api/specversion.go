@@ -3,58 +3,14 @@ package api
 import (
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A job is planned only by a worker that understands its spec. A worker with GraphProcessor rejects
-// a spec with an UnknownPart. An older worker ignores such parts, so it gets only jobs that are Basic.
-// A new field or enum value therefore needs no rule here.
-
-// basicNumbers has the highest number in each message and enum that all workers know. Never change it.
-var basicNumbers = map[protoreflect.Name]int32{
-	"JobSpec": 15, "Follow": 8, "Source": 15, "Kafka": 7, "IntegerRange": 2, "Csv": 15, "Stage": 10,
-	"PythonOptions": 3, "CommandOptions": 6, "Sink": 5, "Webhook": 4, "PostgresSink": 3, "FileSink": 5,
-	"Batching": 4, "Limits": 6, "Duration": 2,
-	"Gap": 2, "Results": 2, "Format": 5, "Compression": 4, "Exchange": 2,
-}
-
-// Basic reports whether a worker without GraphProcessor understands a job. A job with tables is not
-// basic, because its spec doesn't show whether a path is a folder, which such a worker can't read.
-func Basic(spec *pb.JobSpec) bool {
-	return len(Tables(spec)) == 0 && isChain(spec.GetStages()) && Walk(spec.ProtoReflect(), basicPart) == nil
-}
-
-// isChain reports whether each stage reads only the previous one, and no query names a stage.
-func isChain(stages []*pb.Stage) bool {
-	namesStage := func(ref TableRef) bool {
-		return slices.ContainsFunc(stages, func(s *pb.Stage) bool { return strings.EqualFold(s.GetName(), ref.Name) })
-	}
-	previous := ""
-	for _, s := range stages {
-		if s.GetReads() != "" && s.GetReads() != previous || slices.ContainsFunc(TableRefs(s.GetSql()), namesStage) {
-			return false
-		}
-		previous = s.GetName()
-	}
-	return true
-}
-
-var errNotBasic = errors.New("the job is not basic")
-
-func basicPart(field protoreflect.FieldDescriptor, value any) error {
-	number, isEnum := value.(protoreflect.EnumNumber)
-	if int32(field.Number()) > basicNumbers[field.Parent().Name()] || isEnum && int32(number) > basicNumbers[field.Enum().Name()] {
-		return errNotBasic
-	}
-	return nil
-}
-
 // UnknownPart returns an error that names a field or enum value from a newer version, or nil.
+// A worker refuses to plan such a job, so a new field or enum value needs no rule of its own.
 func UnknownPart(spec *pb.JobSpec) error {
 	if len(spec.ProtoReflect().GetUnknown()) > 0 {
 		return errors.New("the job has an unknown field")

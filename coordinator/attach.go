@@ -62,13 +62,9 @@ func checkAttach(a *pb.Attach, version string) error {
 	return nil
 }
 
-// checkStoreAccess rejects a worker that would not reach the store in the required way.
+// checkStoreAccess rejects a worker that can read a private store.
 func (c Config) checkStoreAccess(a *pb.Attach) error {
-	switch {
-	case c.LeaseKeys != nil && !a.GetProvesLeases():
-		return api.Errorf(api.Invalid, "worker %s (version %s) is too old for sealed leases: upgrade it; with TLS, upgrade workers before coordinators",
-			a.GetWorker(), cmp.Or(a.GetVersion(), "unknown"))
-	case c.PrivateStore && a.GetReadsPrivateStore():
+	if c.PrivateStore && a.GetReadsPrivateStore() {
 		return api.Errorf(api.Forbidden, "worker %s can read the coordinator's store %s, which holds everyone's jobs and results: "+
 			"run the worker as a user or on a machine without access to the store; "+
 			"if you trust all workers, or are trying Millrace on one machine, start the coordinator with --share-store", a.GetWorker(), c.StoreURL)

@@ -6,7 +6,6 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -15,11 +14,11 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-// attachListReader attaches a worker that reads file lists.
-func (w *world) attachListReader(name string, session uint64, outcomes ...*pb.Outcome) *fakeWorker {
+// attachReporting attaches a worker with outcomes that it has not reported yet.
+func (w *world) attachReporting(name string, session uint64, outcomes ...*pb.Outcome) *fakeWorker {
 	f := w.dial()
 	f.handshake(&pb.Attach{
-		Protocol: api.Protocol, Worker: name, Session: session, Slots: 4, Processors: []string{"command:*", api.ListProcessor}, Outcomes: outcomes,
+		Protocol: api.Protocol, Worker: name, Session: session, Slots: 4, Processors: []string{"command:*"}, Outcomes: outcomes,
 	})
 	return f
 }
@@ -68,7 +67,7 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 		w := newWorld(t, net, lasting(s, one))
 		job, err := w.client.Submit(w.ctx, spec(), "")
 		w.must(err)
-		f := w.attachListReader("w1", 1)
+		f := w.attach("w1", 1)
 		object := f.planListed()
 		f.credit(2)
 		leases := f.grants(2)
@@ -81,7 +80,7 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 
 		w = newWorld(t, net, lasting(s, one))
 		defer w.close()
-		f = w.attachListReader("w1", 2, outcome(leases[1], "b"))
+		f = w.attachReporting("w1", 2, outcome(leases[1], "b"))
 		f.ack()
 		f.credit(1)
 		last := f.grant()
@@ -112,23 +111,10 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 	})
 }
 
-func TestAnOlderWorkerGetsNoListedBatch(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		job := w.submit("")
-		f := w.attachListReader("new", 1)
-		f.planListed()
-		w.attach("old", 1).credit(3)
-		advance(time.Second)
-		if running, err := w.client.Running(w.ctx, job.GetId()); err != nil || len(running) > 0 {
-			t.Errorf("got the running batches %v, %v, want none", running, err)
-		}
-	})
-}
-
 func TestAPlanMayNotNameAnotherJobsList(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		job := w.submit("")
-		w.attachListReader("w1", 1).planListed(func(l *pb.FileList) { l.Object = "jobs/7/files/x" })
+		w.attach("w1", 1).planListed(func(l *pb.FileList) { l.Object = "jobs/7/files/x" })
 		if got := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "listed in the object jobs/7/files/x") {
 			t.Errorf("got the failure %q, want it to name the list", got)
 		}
@@ -144,7 +130,7 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 		inWorld(t, Config{}, func(w *world) {
 			job, err := w.client.Submit(w.ctx, spec(), "")
 			w.must(err)
-			f := w.attachListReader("w1", 1)
+			f := w.attach("w1", 1)
 			if object := f.planListed(); damaged {
 				w.must(w.store.Delete(w.ctx, object))
 			}
@@ -180,7 +166,7 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 		p := planOf(1)
 		p.Stages = append(p.Stages, planOf(2).Stages...)
 		p.Stages[0].Scan, p.Stages[1].Scan = &pb.Scan{Count: 300}, &pb.Scan{First: 300, Count: 1200}
-		f := w.attachListReader("w1", 1)
+		f := w.attach("w1", 1)
 		object := f.planListedAs(p)
 		next := func(want string) *pb.Lease {
 			t.Helper()
@@ -202,7 +188,7 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 
 		w = newWorld(t, net, lasting(s, one))
 		defer w.close()
-		f = w.attachListReader("w1", 2, outcome(second, "b"))
+		f = w.attachReporting("w1", 2, outcome(second, "b"))
 		f.ack()
 		o := outcome(next("2 6000 [900  0-10][1499  0-10]"), "")
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL

@@ -51,9 +51,9 @@ func TestAReplannedResultIsStreamed(t *testing.T) {
 		f.ack()
 
 		leases := f.grants(2)
-		last := leases[1]
-		table := last.GetTables()[0].GetOutputs()
-		got := fmt.Sprint(f.contexts[last.GetContext()].GetStage().GetName(), " ", last.GetRange().GetFrom(), last.GetInputs()[0].GetBytes(), table[0].GetBytes(), table[1].GetBytes())
+		first, last := leases[0], leases[1] // the last one has the same inputs
+		table := first.GetTables()[0].GetOutputs()
+		got := fmt.Sprint(f.contexts[last.GetContext()].GetStage().GetName(), " ", last.GetRange().GetFrom(), first.GetInputs()[0].GetBytes(), table[0].GetBytes(), table[1].GetBytes())
 		if got != "join 4 2 1 2" {
 			t.Errorf("the second batch's stage, start and input sizes: got %s, want join 4 2 1 2", got)
 		}
@@ -93,17 +93,14 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 // A worker gets the outputs that all batches of a stage read only once.
 func TestSharedInputsAreSentOnce(t *testing.T) {
 	for _, c := range []struct {
-		mode  pb.ReadMode
-		keeps bool
-		want  string // for each grant: same_inputs, and the number of inputs
+		mode pb.ReadMode
+		want string // for each grant: same_inputs, and the number of inputs
 	}{
-		{pb.ReadMode_READ_MODE_HASH, true, "false 2, true 0, "},
-		{pb.ReadMode_READ_MODE_HASH, false, "false 2, false 2, "},
-		{pb.ReadMode_READ_MODE_FORWARD, true, "false 1, false 1, "},
+		{pb.ReadMode_READ_MODE_HASH, "false 2, true 0, "},
+		{pb.ReadMode_READ_MODE_FORWARD, "false 1, false 1, "},
 	} {
 		inWorld(t, Config{}, func(w *world) {
-			f := w.dial()
-			f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: "w1", Session: 1, Slots: 4, Processors: []string{"command:*"}, KeepsInputs: c.keeps})
+			f := w.attach("w1", 1)
 			f.credit(10)
 			w.submit("")
 			reader := &pb.StagePlan{

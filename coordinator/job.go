@@ -122,10 +122,10 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	}
 	body := plan.Marshal(c)
 	sum := sha256.Sum256(body)
-	c.Digest, c.Trace, c.Supersedes = hex.EncodeToString(sum[:]), j.trace.name, true
+	c.Digest, c.Trace = hex.EncodeToString(sum[:]), j.trace.name
 	j.stage, j.latest, j.encoded = stage, c, c
 	if len(body) <= maxEncodedContext { // protobuf copies unknown fields into a message as they are
-		j.encoded = &pb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace, Supersedes: true}
+		j.encoded = &pb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace}
 		j.encoded.ProtoReflect().SetUnknown(body)
 	}
 	return c

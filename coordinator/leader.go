@@ -198,7 +198,7 @@ func (l *leader) grant(e ledger.Grant) {
 		}
 		out.Jobs = append(out.Jobs, j.encoded)
 	}
-	lease.Context, lease.SameInputs = now.context, s.keepsInputs && now == before && now.inputs != sharedInputs{}
+	lease.Context, lease.SameInputs = now.context, now == before && now.inputs != sharedInputs{}
 	if lease.SameInputs {
 		lease.Inputs, lease.Tables = nil, nil
 	}

@@ -55,7 +55,7 @@ func (l *leader) shorten(ctx context.Context, m *pb.SessionResponse) {
 		}
 		if stored := write(c.GetJob(), output.JobPrefix(c.GetJob()), c); stored != nil {
 			m.Jobs[i] = &pb.JobContext{ // a worker needs these fields to find the context, and to clean up
-				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), Retry: c.GetRetry(), Trace: c.GetTrace(), Supersedes: c.GetSupersedes(),
+				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), Retry: c.GetRetry(), Trace: c.GetTrace(),
 				Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink()}, Overflow: stored,
 			}
 		}

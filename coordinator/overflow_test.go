@@ -12,19 +12,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/overflow"
 	"github.com/millrace/millrace/internal/store/storetest"
 )
-
-// attachOverflowReader attaches a worker that reads overflows.
-func (w *world) attachOverflowReader(name string) *fakeWorker {
-	f := w.dial()
-	f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 100, Processors: []string{"command:*", api.OverflowProcessor}})
-	f.credit(100)
-	return f
-}
 
 // completeContext returns a lease's context with the fields from the store. The message must be small.
 func (f *fakeWorker) completeContext(l *pb.Lease) *pb.JobContext {
@@ -74,8 +65,7 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 		_, err = w.client.Submit(w.ctx, other, "k")
 		w.wantError("another job with the same key", err, api.Invalid)
 
-		w.attachWithCredit() // an older worker, which would be served first
-		f := w.attachOverflowReader("new")
+		f := w.attachWithCredit()
 		p := planOf(1)
 		p.Notes = []string{strings.Repeat("n", overflow.InlineBytes)} // the next context is stored, too
 		f.plan(p)
@@ -107,23 +97,9 @@ func TestALargeSubmissionIsRepeatedAfterAStoreFailure(t *testing.T) {
 		s.Set(storetest.Odds{})
 		_, err = w.client.Submit(w.ctx, largeSpec(), "k")
 		w.must(err)
-		f := w.attachOverflowReader("w")
+		f := w.attachWithCredit()
 		if l := f.grant(); l.GetRange().GetJob() != 1 || !proto.Equal(f.completeContext(l).GetSpec(), largeSpec()) {
 			t.Errorf("the lease %v is not for the submitted job", l)
-		}
-	})
-}
-
-// The key of a job from before overflows still matches its submission.
-func TestAKeyDoesNotDependOnTheOverflow(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		l, err := w.c.leading(w.ctx)
-		w.must(err)
-		first, err := l.submit(w.ctx, wire.Submission(&pb.SubmitJobRequest{Spec: largeSpec(), Key: "k"}, ""), true)
-		w.must(err)
-		again, err := w.client.Submit(w.ctx, largeSpec(), "k")
-		if w.must(err); again.GetId() != first.GetJob().GetId() || len(w.objects()) > 0 {
-			t.Errorf("the job is %v, with the objects %v", again, w.objects())
 		}
 	})
 }
@@ -136,26 +112,21 @@ func TestALongListOfUploadsIsAnObject(t *testing.T) {
 		w.must(err)
 		w.wantError("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
 		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
-		f := w.attachOverflowReader("w")
+		f := w.attachWithCredit()
 		if got := f.completeContext(f.grant()).GetUploads(); !slices.EqualFunc(got, files, func(a, b *pb.Upload) bool { return proto.Equal(a, b) }) {
 			t.Errorf("the worker gets %d uploads, which differ from the %d submitted", len(got), len(files))
 		}
 	})
 }
 
-// An older worker gets the inputs in the lease, and so does any worker while the store fails.
+// The inputs stay in the lease while the store fails.
 func TestTheInputsOfALargeLeaseAreAnObject(t *testing.T) {
 	const batches = 12
 	content := func(i int64) string { return strings.Repeat(fmt.Sprint(i%10), 50<<10) }
-	for name, stored := range map[string]bool{"new": true, "older": false, "failing": false} {
+	for name, stored := range map[string]bool{"working": true, "failing": false} {
 		s := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{})
 		inWorld(t, Config{Store: s}, func(w *world) {
-			var f *fakeWorker
-			if name == "older" {
-				f = w.attachWithCredit()
-			} else {
-				f = w.attachOverflowReader("w")
-			}
+			f := w.attachWithCredit()
 			if name == "failing" {
 				s.Set(storetest.Odds{Fail: 1})
 			}

@@ -22,11 +22,11 @@ func keysOf(keys ...string) func() [][]byte {
 	return func() [][]byte { return list }
 }
 
-// attachSealed attaches a worker that holds leases.
-func (w *world) attachSealed(name string, held ...*pb.HeldLease) *fakeWorker {
+// attachHolding attaches a worker that holds leases.
+func (w *world) attachHolding(name string, held ...*pb.HeldLease) *fakeWorker {
 	w.Helper()
 	f := w.dial()
-	f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, ProvesLeases: true, Leases: held})
+	f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, Leases: held})
 	return f
 }
 
@@ -56,7 +56,7 @@ func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 		w := newWorld(t, net, config)
 		job, err := w.client.Submit(w.ctx, spec(), "")
 		w.must(err)
-		honest, thief := w.attachSealed("honest"), w.attachSealed("thief")
+		honest, thief := w.attachHolding("honest"), w.attachHolding("thief")
 		honest.credit(3)
 		honest.plan(planOf(2))
 		leases := honest.grants(2)
@@ -70,10 +70,10 @@ func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 		defer w.close()
 		thief = w.dial()
 		thief.handshake(&pb.Attach{
-			Protocol: api.Protocol, Worker: "thief", Session: 2, Slots: 4, ProvesLeases: true,
+			Protocol: api.Protocol, Worker: "thief", Session: 2, Slots: 4,
 			Leases: []*pb.HeldLease{heldOf(leases[1])}, Outcomes: []*pb.Outcome{outcome(leases[1], "forged")},
 		})
-		honest = w.attachSealed("honest", heldOf(leases[1]))
+		honest = w.attachHolding("honest", heldOf(leases[1]))
 		if len(thief.received.Attached.GetKeep()) != 0 || len(honest.received.Attached.GetKeep()) != 1 {
 			t.Errorf("the thief got %v, and the holder %v", thief.received.Attached, honest.received.Attached)
 		}
@@ -88,7 +88,7 @@ func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
 	var key atomic.Value
 	key.Store("old")
 	inWorld(t, Config{LeaseKeys: func() [][]byte { return keysOf(key.Load().(string))() }}, func(w *world) {
-		job, f := w.submit(""), w.attachSealed("w1")
+		job, f := w.submit(""), w.attachHolding("w1")
 		f.credit(3)
 		f.plan(planOf(1))
 		lease := f.grant()
@@ -98,14 +98,6 @@ func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
 		if got := w.read(job.GetId()); got != "second" {
 			t.Errorf("got the result %q, want second", got)
 		}
-	})
-}
-
-func TestSealedLeasesNeedANewWorker(t *testing.T) {
-	inWorld(t, Config{LeaseKeys: keysOf("key")}, func(w *world) {
-		f := w.dial()
-		f.send(&pb.SessionRequest{Attach: &pb.Attach{Protocol: api.Protocol, Worker: "old", Session: 1, Slots: 1}})
-		w.wantError("an old worker", f.ended(), api.Invalid)
 	})
 }
 

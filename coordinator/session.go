@@ -46,9 +46,6 @@ type session struct {
 	box    *outbox.Box
 	intro  workerIntro
 
-	keepsInputs bool // the worker understands Lease.same_inputs
-	shortens    bool // large messages to the worker go through the store
-
 	sealer   sealer
 	unsealed sync.Once // logs the first invalid seal
 
@@ -108,8 +105,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	defer cancel(nil)
 	s := &session{
 		worker: plan.WorkerID(a.GetWorker()), number: plan.SessionID(a.GetSession()), end: cancel, sealer: l.c.sealer(ctx, a.GetWorker()),
-		box: outbox.New(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a), keepsInputs: a.GetKeepsInputs(),
-		shortens: slices.Contains(a.GetProcessors(), api.OverflowProcessor) && !l.c.config.LoneWorker,
+		box: outbox.New(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
 	}
 	l.dropUnsealed(s, first)
 	e, jobs := wire.Attached(a), a.GetJobs()
@@ -175,7 +171,7 @@ func (l *leader) writeSession(ctx context.Context, s *session, stream sessionStr
 		if err != nil {
 			return err
 		}
-		if s.shortens {
+		if !l.c.config.LoneWorker { // a lone worker is in this process
 			l.shorten(ctx, message)
 		}
 		if err := stream.Send(message); err != nil {

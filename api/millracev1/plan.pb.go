@@ -1072,7 +1072,7 @@ type Upload struct {
 	Sha256 []byte `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// The file is one of the job's tables, and is not an input.
 	Table bool `protobuf:"varint,8,opt,name=table,proto3" json:"table,omitempty"`
-	// The name of that table. An older client sets none, and the table's path is then the file's.
+	// The name of that table.
 	TableName     string `protobuf:"bytes,9,opt,name=table_name,json=tableName,proto3" json:"table_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1186,7 +1186,7 @@ type StagePlan struct {
 	// it, outputs can be concatenated.
 	Combine *Step `protobuf:"bytes,5,opt,name=combine,proto3" json:"combine,omitempty"`
 	// Processors that a worker needs: "sql", "command:PROGRAM" (a Python function's
-	// interpreter too), "function:NAME", and the plan's version, such as "plan:2".
+	// interpreter too), "function:NAME", and the plan's version, such as "plan:1".
 	Requires []string `protobuf:"bytes,6,rep,name=requires,proto3" json:"requires,omitempty"`
 	// The kind of the stage's outputs.
 	Output OutputKind `protobuf:"varint,7,opt,name=output,proto3,enum=millrace.v1.OutputKind" json:"output,omitempty"`
@@ -2499,32 +2499,16 @@ type Table struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The table's name in queries.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The file's absolute path.
-	Path string `protobuf:"bytes,2,opt,name=path,proto3" json:"path,omitempty"`
-	// The file's modification time when it was planned; another time fails the batch. It is
-	// absent in a stream, which reloads the table.
-	ModifiedUnixNanos *int64 `protobuf:"varint,3,opt,name=modified_unix_nanos,json=modifiedUnixNanos,proto3,oneof" json:"modified_unix_nanos,omitempty"`
-	// The file's format. The fields below are only for text.
-	Format Format `protobuf:"varint,4,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
-	// The file's compression.
-	Compression Compression `protobuf:"varint,5,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
-	// The dialect of CSV.
-	Csv *Csv `protobuf:"bytes,6,opt,name=csv,proto3" json:"csv,omitempty"`
-	// JSON values may span lines, or be the elements of an array.
-	Documents bool `protobuf:"varint,7,opt,name=documents,proto3" json:"documents,omitempty"`
-	// The table's columns: the file's own, and the Hive partition columns.
-	Columns []*Column `protobuf:"bytes,8,rep,name=columns,proto3" json:"columns,omitempty"`
-	// The file's own columns.
-	FileColumns []*Column `protobuf:"bytes,9,rep,name=file_columns,json=fileColumns,proto3" json:"file_columns,omitempty"`
-	// The table's files and their format, as for a source, without stages. It replaces the fields 2
-	// to 7 and 9, which only older workers set.
-	Files *Plan `protobuf:"bytes,10,opt,name=files,proto3" json:"files,omitempty"`
-	// The records come from the Read of this name, and not from files. They are cast to `columns`.
-	OfStages bool `protobuf:"varint,11,opt,name=of_stages,json=ofStages,proto3" json:"of_stages,omitempty"`
 	// The table's path and options, as the job gives them.
-	Source *Source `protobuf:"bytes,20,opt,name=source,proto3" json:"source,omitempty"`
+	Source *Source `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`
+	// The table's files and their format, as for a source, without stages.
+	Files *Plan `protobuf:"bytes,3,opt,name=files,proto3" json:"files,omitempty"`
+	// The table's columns: the files' own, and the Hive partition columns.
+	Columns []*Column `protobuf:"bytes,4,rep,name=columns,proto3" json:"columns,omitempty"`
+	// The records come from the Read of this name, and not from files. They are cast to `columns`.
+	OfStages bool `protobuf:"varint,5,opt,name=of_stages,json=ofStages,proto3" json:"of_stages,omitempty"`
 	// The table is a stream's. Workers list its files for each batch, and reload them after a change.
-	Reloads       bool `protobuf:"varint,21,opt,name=reloads,proto3" json:"reloads,omitempty"`
+	Reloads       bool `protobuf:"varint,6,opt,name=reloads,proto3" json:"reloads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2566,58 +2550,9 @@ func (x *Table) GetName() string {
 	return ""
 }
 
-func (x *Table) GetPath() string {
+func (x *Table) GetSource() *Source {
 	if x != nil {
-		return x.Path
-	}
-	return ""
-}
-
-func (x *Table) GetModifiedUnixNanos() int64 {
-	if x != nil && x.ModifiedUnixNanos != nil {
-		return *x.ModifiedUnixNanos
-	}
-	return 0
-}
-
-func (x *Table) GetFormat() Format {
-	if x != nil {
-		return x.Format
-	}
-	return Format_FORMAT_UNSPECIFIED
-}
-
-func (x *Table) GetCompression() Compression {
-	if x != nil {
-		return x.Compression
-	}
-	return Compression_COMPRESSION_UNSPECIFIED
-}
-
-func (x *Table) GetCsv() *Csv {
-	if x != nil {
-		return x.Csv
-	}
-	return nil
-}
-
-func (x *Table) GetDocuments() bool {
-	if x != nil {
-		return x.Documents
-	}
-	return false
-}
-
-func (x *Table) GetColumns() []*Column {
-	if x != nil {
-		return x.Columns
-	}
-	return nil
-}
-
-func (x *Table) GetFileColumns() []*Column {
-	if x != nil {
-		return x.FileColumns
+		return x.Source
 	}
 	return nil
 }
@@ -2629,18 +2564,18 @@ func (x *Table) GetFiles() *Plan {
 	return nil
 }
 
+func (x *Table) GetColumns() []*Column {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
 func (x *Table) GetOfStages() bool {
 	if x != nil {
 		return x.OfStages
 	}
 	return false
-}
-
-func (x *Table) GetSource() *Source {
-	if x != nil {
-		return x.Source
-	}
-	return nil
 }
 
 func (x *Table) GetReloads() bool {
@@ -3235,23 +3170,14 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06result\x18\x03 \x03(\v2\x13.millrace.v1.ColumnR\x06result\x12\x16\n" +
 	"\x06before\x18\x04 \x03(\tR\x06before\x12\x18\n" +
 	"\amembers\x18\x05 \x03(\tR\amembers\x12*\n" +
-	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\"\x9b\x04\n" +
+	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\"\xd7\x01\n" +
 	"\x05Table\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04path\x18\x02 \x01(\tR\x04path\x123\n" +
-	"\x13modified_unix_nanos\x18\x03 \x01(\x03H\x00R\x11modifiedUnixNanos\x88\x01\x01\x12+\n" +
-	"\x06format\x18\x04 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12:\n" +
-	"\vcompression\x18\x05 \x01(\x0e2\x18.millrace.v1.CompressionR\vcompression\x12\"\n" +
-	"\x03csv\x18\x06 \x01(\v2\x10.millrace.v1.CsvR\x03csv\x12\x1c\n" +
-	"\tdocuments\x18\a \x01(\bR\tdocuments\x12-\n" +
-	"\acolumns\x18\b \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x126\n" +
-	"\ffile_columns\x18\t \x03(\v2\x13.millrace.v1.ColumnR\vfileColumns\x12'\n" +
-	"\x05files\x18\n" +
-	" \x01(\v2\x11.millrace.v1.PlanR\x05files\x12\x1b\n" +
-	"\tof_stages\x18\v \x01(\bR\bofStages\x12+\n" +
-	"\x06source\x18\x14 \x01(\v2\x13.millrace.v1.SourceR\x06source\x12\x18\n" +
-	"\areloads\x18\x15 \x01(\bR\areloadsB\x16\n" +
-	"\x14_modified_unix_nanos\"X\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
+	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceR\x06source\x12'\n" +
+	"\x05files\x18\x03 \x01(\v2\x11.millrace.v1.PlanR\x05files\x12-\n" +
+	"\acolumns\x18\x04 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x1b\n" +
+	"\tof_stages\x18\x05 \x01(\bR\bofStages\x12\x18\n" +
+	"\areloads\x18\x06 \x01(\bR\areloads\"X\n" +
 	"\vCommandStep\x12\x12\n" +
 	"\x04argv\x18\x01 \x03(\tR\x04argv\x125\n" +
 	"\aoptions\x18\x02 \x01(\v2\x1b.millrace.v1.CommandOptionsR\aoptions\"T\n" +
@@ -3428,24 +3354,20 @@ var file_millrace_v1_plan_proto_depIdxs = []int32{
 	10, // 48: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
 	10, // 49: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
 	26, // 50: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	35, // 51: millrace.v1.Table.format:type_name -> millrace.v1.Format
-	37, // 52: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
-	36, // 53: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
-	10, // 54: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	10, // 55: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
-	7,  // 56: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	38, // 57: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	39, // 58: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 59: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	40, // 60: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 61: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 62: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	35, // 63: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	64, // [64:64] is the sub-list for method output_type
-	64, // [64:64] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	38, // 51: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	7,  // 52: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	10, // 53: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	39, // 54: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 55: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	40, // 56: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 57: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 58: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	35, // 59: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	60, // [60:60] is the sub-list for method output_type
+	60, // [60:60] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -3471,7 +3393,6 @@ func file_millrace_v1_plan_proto_init() {
 		(*Step_Repeat)(nil),
 	}
 	file_millrace_v1_plan_proto_msgTypes[13].OneofWrappers = []any{}
-	file_millrace_v1_plan_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -312,15 +312,10 @@ type Attach struct {
 	// The jobs for which the worker has state. SessionResponse.ended_jobs then names the ones that
 	// ended while the worker was disconnected.
 	Jobs []uint64 `protobuf:"varint,14,rep,packed,name=jobs,proto3" json:"jobs,omitempty"`
-	// The worker sends a LeaseProof with its calls of StoreService. A coordinator with
-	// TLS refuses older workers, which don't.
-	ProvesLeases bool `protobuf:"varint,15,opt,name=proves_leases,json=provesLeases,proto3" json:"proves_leases,omitempty"`
 	// The worker could read a private store: see Attached.store_private.
-	ReadsPrivateStore bool `protobuf:"varint,16,opt,name=reads_private_store,json=readsPrivateStore,proto3" json:"reads_private_store,omitempty"`
-	// The worker understands Lease.same_inputs.
-	KeepsInputs   bool `protobuf:"varint,17,opt,name=keeps_inputs,json=keepsInputs,proto3" json:"keeps_inputs,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ReadsPrivateStore bool `protobuf:"varint,15,opt,name=reads_private_store,json=readsPrivateStore,proto3" json:"reads_private_store,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Attach) Reset() {
@@ -451,23 +446,9 @@ func (x *Attach) GetJobs() []uint64 {
 	return nil
 }
 
-func (x *Attach) GetProvesLeases() bool {
-	if x != nil {
-		return x.ProvesLeases
-	}
-	return false
-}
-
 func (x *Attach) GetReadsPrivateStore() bool {
 	if x != nil {
 		return x.ReadsPrivateStore
-	}
-	return false
-}
-
-func (x *Attach) GetKeepsInputs() bool {
-	if x != nil {
-		return x.KeepsInputs
 	}
 	return false
 }
@@ -1943,6 +1924,9 @@ func (x *Attached) GetStorePrivate() bool {
 }
 
 // JobContext is the data that all leases of one stage share.
+//
+// After a grant with a context, the worker may forget the contexts of the job that it received
+// earlier. The coordinator sends them again if necessary.
 type JobContext struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The SHA-256, in hex, of all other fields except `trace` and `supersedes`. Leases refer to the
@@ -1981,12 +1965,9 @@ type JobContext struct {
 	FileList *FileList `protobuf:"bytes,13,opt,name=file_list,json=fileList,proto3" json:"file_list,omitempty"`
 	// In a planning lease: the plan may have a file list.
 	MayListFiles bool `protobuf:"varint,14,opt,name=may_list_files,json=mayListFiles,proto3" json:"may_list_files,omitempty"`
-	// After a grant with this context, the worker may forget the contexts of the job that it received
-	// earlier. The coordinator sends them again if necessary. Older coordinators don't set it.
-	Supersedes bool `protobuf:"varint,15,opt,name=supersedes,proto3" json:"supersedes,omitempty"`
 	// The large fields of this context, as a JobContext. The fields of its spec replace the fields
 	// of `spec` one by one. It may have an overflow itself.
-	Overflow      *Overflow `protobuf:"bytes,16,opt,name=overflow,proto3" json:"overflow,omitempty"`
+	Overflow      *Overflow `protobuf:"bytes,15,opt,name=overflow,proto3" json:"overflow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2119,13 +2100,6 @@ func (x *JobContext) GetMayListFiles() bool {
 	return false
 }
 
-func (x *JobContext) GetSupersedes() bool {
-	if x != nil {
-		return x.Supersedes
-	}
-	return false
-}
-
 func (x *JobContext) GetOverflow() *Overflow {
 	if x != nil {
 		return x.Overflow
@@ -2134,8 +2108,7 @@ func (x *JobContext) GetOverflow() *Overflow {
 }
 
 // Overflow names a store object that holds an encoded message. The fields that are set in the
-// object replace the fields of the message that names it. Only a worker with the processor
-// "plan:overflow" gets such a message.
+// object replace the fields of the message that names it.
 type Overflow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name.
@@ -2660,7 +2633,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x06credit\x18\x02 \x01(\v2\x13.millrace.v1.CreditR\x06credit\x120\n" +
 	"\boutcomes\x18\x03 \x03(\v2\x14.millrace.v1.OutcomeR\boutcomes\x124\n" +
 	"\theartbeat\x18\x04 \x01(\v2\x16.millrace.v1.HeartbeatR\theartbeat\x12\x14\n" +
-	"\x05drain\x18\x05 \x01(\bR\x05drain\"\x80\x05\n" +
+	"\x05drain\x18\x05 \x01(\bR\x05drain\"\xb8\x04\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -2679,10 +2652,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"data_roots\x18\v \x03(\tR\tdataRoots\x12.\n" +
 	"\x06leases\x18\f \x03(\v2\x16.millrace.v1.HeldLeaseR\x06leases\x120\n" +
 	"\boutcomes\x18\r \x03(\v2\x14.millrace.v1.OutcomeR\boutcomes\x12\x12\n" +
-	"\x04jobs\x18\x0e \x03(\x04R\x04jobs\x12#\n" +
-	"\rproves_leases\x18\x0f \x01(\bR\fprovesLeases\x12.\n" +
-	"\x13reads_private_store\x18\x10 \x01(\bR\x11readsPrivateStore\x12!\n" +
-	"\fkeeps_inputs\x18\x11 \x01(\bR\vkeepsInputs\x1a9\n" +
+	"\x04jobs\x18\x0e \x03(\x04R\x04jobs\x12.\n" +
+	"\x13reads_private_store\x18\x0f \x01(\bR\x11readsPrivateStore\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"m\n" +
@@ -2811,7 +2782,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\xbe\x04\n" +
+	" \x01(\bR\fstorePrivate\"\x9e\x04\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2828,11 +2799,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05trace\x18\v \x01(\tR\x05trace\x123\n" +
 	"\twidenings\x18\f \x03(\v2\x15.millrace.v1.WideningR\twidenings\x122\n" +
 	"\tfile_list\x18\r \x01(\v2\x15.millrace.v1.FileListR\bfileList\x12$\n" +
-	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\x12\x1e\n" +
-	"\n" +
-	"supersedes\x18\x0f \x01(\bR\n" +
-	"supersedes\x121\n" +
-	"\boverflow\x18\x10 \x01(\v2\x15.millrace.v1.OverflowR\boverflow\"]\n" +
+	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\x121\n" +
+	"\boverflow\x18\x0f \x01(\v2\x15.millrace.v1.OverflowR\boverflow\"]\n" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +

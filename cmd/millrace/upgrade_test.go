@@ -3,6 +3,7 @@
 package main_test
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"strings"
@@ -10,15 +11,12 @@ import (
 	"testing"
 )
 
-// TestUpgrade replaces a fleet of an older version while a job runs: first the coordinator, by
-// one that stands by, then each worker. MILLRACE_BEFORE is the older program; scripts/upgrade
-// makes it.
+// TestUpgrade replaces a cluster while a job runs: first the coordinator, by a standby, then each
+// worker. The old cluster runs this version, unless scripts/upgrade names a release's program in
+// MILLRACE_BEFORE.
 func TestUpgrade(t *testing.T) {
-	before := os.Getenv("MILLRACE_BEFORE")
-	if before == "" {
-		t.Skip("SKIPPED: scripts/upgrade runs this with the program of an older version")
-	}
 	w := parallel(t, nil)
+	before := cmp.Or(os.Getenv("MILLRACE_BEFORE"), w.program)
 	c := &cluster{world: w, members: map[string]*process{}}
 	old := c.launch(before, "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", c.path("store"))
 	c.coordinator = old
@@ -55,7 +53,7 @@ func TestUpgrade(t *testing.T) {
 	c.coordinator = heir
 	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server())
 	for _, name := range names {
-		c.attached(name) // the older ones serve the newer coordinator
+		c.attached(name) // the old workers serve the new coordinator
 		worker := c.members[name]
 		c.start("new-" + name)
 		c.attached("new-" + name)
@@ -65,7 +63,7 @@ func TestUpgrade(t *testing.T) {
 		c.exits(worker, 0)
 	}
 	if got := c.run(job...); strings.TrimSpace(got.stdout) != id {
-		t.Errorf("the key is another job's now: %+v", got)
+		t.Errorf("the key names another job now: %+v", got)
 	}
 	c.ends(id, "done")
 	c.done(c.run("result", id), text.String())

@@ -10,15 +10,14 @@ import (
 
 // makePlan builds a plan from two arguments:
 //
-//	fragments=EXTENT[r][w][:CUT…][?]  r: records; w: whole; ?: not indexed by an older planner
+//	fragments=EXTENT[r][w][:CUT…]     r: records; w: whole
 //	stages=RULE[^N][!][>][+]          ^N: LIMIT N; !: commits; >: serial; +: may be merged
 //
 // RULE is late, one, batches:N, records:N, bytes:N, collect or replan. See graphOf for inputs.
 func makePlan(a args) *pb.Plan {
 	made := &pb.Plan{}
 	for _, word := range a.list("fragments") {
-		known, unindexed := strings.CutSuffix(word, "?")
-		parts := strings.Split(known, ":")
+		parts := strings.Split(word, ":")
 		size, whole := strings.CutSuffix(parts[0], "w")
 		size, records := strings.CutSuffix(size, "r")
 		extent, _ := strconv.ParseInt(size, 10, 64)
@@ -29,9 +28,6 @@ func makePlan(a args) *pb.Plan {
 		for _, c := range parts[1:] {
 			at, _ := strconv.ParseInt(c, 10, 64)
 			f.Cuts = append(f.Cuts, at)
-		}
-		if unindexed {
-			f.ProtoReflect().SetUnknown([]byte{12 << 3, 1})
 		}
 		made.Fragments = append(made.Fragments, f)
 	}

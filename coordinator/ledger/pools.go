@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
@@ -53,12 +51,6 @@ func (l *Ledger) acquirePool(k *work) *pool {
 	labels, processors := k.job.Settings.Labels, k.job.Settings.Requires
 	if k.plan != nil {
 		processors = k.plan.Requires
-	}
-	if k.job.Plan.GetFileList() != nil && (k.plan == nil || plan.Scans(k.plan)) {
-		processors = append(slices.Clip(processors), api.ListProcessor)
-	}
-	if k.job.Settings.Overflow != nil {
-		processors = append(slices.Clip(processors), api.OverflowProcessor)
 	}
 	key := fmt.Sprintf("%q%q", labels, processors)
 	p := l.pools[key]

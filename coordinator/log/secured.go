@@ -10,24 +10,18 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-const (
-	// securedMark is an empty object that marks the log of a fleet with certificates. It lies
-	// among the entries, so every backup has it and a full store has room for it. It is not a
-	// fact, because a coordinator must know it before it listens, even if the log is damaged.
-	securedMark = consensus.Prefix + "secured"
-	// oldSecuredMark is where earlier versions put the mark.
-	oldSecuredMark = "secured/by-certificates"
-)
+// securedMark is an empty object that marks the log of a fleet with certificates. It lies
+// among the entries, so every backup has it and a full store has room for it. It is not a
+// fact, because a coordinator must know it before it listens, even if the log is damaged.
+const securedMark = consensus.Prefix + "secured"
 
 // Secured reports whether a coordinator with certificates has written to the log in a store.
 func Secured(ctx context.Context, s store.Store) (bool, error) {
-	for _, mark := range []string{securedMark, oldSecuredMark} {
-		for _, err := range s.List(ctx, mark, "") {
-			if err != nil {
-				return false, fmt.Errorf("check whether the store needs certificates: %w", err)
-			}
-			return true, nil
+	for _, err := range s.List(ctx, securedMark, "") {
+		if err != nil {
+			return false, fmt.Errorf("check whether the store needs certificates: %w", err)
 		}
+		return true, nil
 	}
 	return false, nil
 }

@@ -33,7 +33,7 @@ func openFull(_ context.Context, folder string) (store.Store, error) {
 }
 
 func TestASecuredStoreStaysSecured(t *testing.T) {
-	original, backup, old := t.TempDir(), t.TempDir(), t.TempDir()
+	original, backup := t.TempDir(), t.TempDir()
 	s, dir := startSecured(t, func(c *Config) { c.Store, c.OpenStore = original, openFull })
 	_, err := api.NewClient(dialAs(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]).List(testContext(t), 0)
 	noError(t, err)
@@ -41,10 +41,8 @@ func TestASecuredStoreStaysSecured(t *testing.T) {
 		t.Errorf("Check: got %v, %v, want no findings", report.Findings, err)
 	}
 	noError(t, os.CopyFS(filepath.Join(backup, "log"), os.DirFS(filepath.Join(original, "log"))))
-	noError(t, os.Mkdir(filepath.Join(old, "secured"), 0o700))
-	noError(t, os.WriteFile(filepath.Join(old, "secured", "by-certificates"), nil, 0o600))
 	c := loopback()
-	for what, folder := range map[string]string{"the store": original, "a backup": backup, "an earlier version's store": old} {
+	for what, folder := range map[string]string{"the store": original, "a backup": backup} {
 		c.Store, c.OpenStore = folder, openFull
 		if _, err := New(c); err == nil || !strings.Contains(err.Error(), "--insecure") {
 			t.Errorf("%s without TLS: got %v, want an error that names --insecure", what, err)

@@ -90,7 +90,7 @@ func attach(ctx context.Context, conn *grpc.ClientConn, name string) (grpc.BidiS
 		return nil, nil, err
 	}
 	_ = stream.Send(&pb.SessionRequest{Attach: &pb.Attach{ // Recv returns the error
-		Worker: name, Session: 1, Slots: 1, Protocol: api.Protocol, ProvesLeases: true,
+		Worker: name, Session: 1, Slots: 1, Protocol: api.Protocol,
 	}})
 	answer, err := stream.Recv()
 	return stream, answer.GetAttached(), err

@@ -126,7 +126,7 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 	session, err := pb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
 	noError(t, err)
 	noError(t, session.Send(&pb.SessionRequest{Attach: &pb.Attach{
-		Worker: "w1", Session: 1, Slots: 1, Protocol: api.Protocol, ProvesLeases: true, Processors: []string{"command:*"},
+		Worker: "w1", Session: 1, Slots: 1, Protocol: api.Protocol, Processors: []string{"command:*"},
 	}}))
 	lease := nextLease(t, session)
 	try := func(user string, may bool, name string, ops ...remote.Op) {
@@ -176,7 +176,7 @@ func TestAWorkerReadsTheReplacedJobsObjects(t *testing.T) {
 	session, err := pb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
 	noError(t, err)
 	noError(t, session.Send(&pb.SessionRequest{Attach: &pb.Attach{
-		Worker: "w1", Session: 1, Slots: 2, Protocol: api.Protocol, ProvesLeases: true, Processors: []string{"command:*", "stream"},
+		Worker: "w1", Session: 1, Slots: 2, Protocol: api.Protocol, Processors: []string{"command:*", "stream"},
 	}}))
 	first := nextLease(t, session)
 	object := output.Name(first.Range, first.Fence)

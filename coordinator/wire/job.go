@@ -155,9 +155,6 @@ const shell = "/bin/sh"
 // asks functions for their columns, and looks at the files where programs may run.
 func planRequires(spec *pb.JobSpec) []string {
 	var requires []string
-	if !api.Basic(spec) {
-		requires = append(requires, api.GraphProcessor)
-	}
 	for _, s := range api.Stages(spec) {
 		switch p := s.GetProcessor().(type) {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:

@@ -47,9 +47,6 @@ func TestSettings(t *testing.T) {
 	if strings.Join(s.Requires, "|") != "command:/bin/sh|command:my cat|function:f|sql" {
 		t.Errorf("planning requires %q", s.Requires)
 	}
-	if got := Settings(&pb.JobSpec{Batch: &pb.Batching{Partitions: 2}}).Requires; strings.Join(got, "|") != "plan:graph" {
-		t.Errorf("planning with partitions requires %q", got)
-	}
 	if d := Settings(&pb.JobSpec{}); d.MaxAttempts != 4 || d.Weight != 0 {
 		t.Errorf("the defaults are %+v", d)
 	}

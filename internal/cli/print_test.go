@@ -36,7 +36,7 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 			Scan:  &pb.Scan{Table: &pb.Table{Name: evil}},
 			Reads: []*pb.Read{{Stages: []uint32{0, 1, 9}, Mode: pb.ReadMode_READ_MODE_HASH, Key: evil, Table: evil}},
 			Steps: []*pb.Step{
-				{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: evil, Tables: []*pb.Table{{Name: evil, Path: evil}}}}},
+				{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: evil, Tables: []*pb.Table{{Name: evil, Files: &pb.Plan{Fragments: []*pb.Fragment{{Name: evil, Path: evil}}}}}}}},
 				{Processor: &pb.Step_Command{Command: &pb.CommandStep{Argv: []string{"echo", evil}}}},
 				{Processor: &pb.Step_Function{Function: &pb.FunctionStep{Name: evil}}},
 			},

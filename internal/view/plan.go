@@ -163,7 +163,7 @@ func writeSteps(to io.Writer, stage *pb.StagePlan) {
 	if stage.GetCombine() != nil {
 		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
 	}
-	isVersion := func(name string) bool { return name == api.PlanVersion || name == api.GraphProcessor }
+	isVersion := func(name string) bool { return name == api.PlanVersion }
 	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
 		fmt.Fprintf(to, "  needs: %s\n", Plain(strings.Join(needs, ", ")))
 	}

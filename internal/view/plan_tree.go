@@ -121,10 +121,8 @@ func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
 		}
 	}
 	for _, table := range wholeTables(stage) {
-		files := Plain(table.GetPath()) // the plans of older workers have only one file
-		if f := table.GetFiles(); f != nil {
-			files = filesLine(f, f.GetFragments(), int64(len(f.GetFragments())))
-		}
+		f := table.GetFiles()
+		files := filesLine(f, f.GetFragments(), int64(len(f.GetFragments())))
 		branches = append(branches, branch{how: whole, files: "table " + Plain(table.GetName()) + ": " + files})
 	}
 	return branches

@@ -83,7 +83,7 @@ func (a *Agent) encodeAttach(attach *session.Attach) *pb.Attach {
 		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: api.Protocol, Version: c.Version,
 		Slots: uint32(c.Slots), MemoryBytes: c.MemoryBytes, Labels: c.Labels, Zone: c.Zone,
 		Processors: a.processors(), DataRoots: c.Roots.Folders(), Jobs: a.jobs(),
-		ProvesLeases: true, KeepsInputs: true, ReadsPrivateStore: a.private.readable.Load(),
+		ReadsPrivateStore: a.private.readable.Load(),
 		Leases: mapped(attach.Leases, func(held session.Held) *pb.HeldLease {
 			lease := held.Lease.Work.(*running).lease
 			return &pb.HeldLease{

@@ -42,10 +42,8 @@ func (k *knownJob) complete(grant *pb.Lease) *pb.JobContext {
 		return nil
 	}
 	found := k.contexts[i]
-	if found.GetSupersedes() {
-		kept := slices.DeleteFunc(k.contexts[:i], func(c *pb.JobContext) bool { return c.GetRetry() == found.GetRetry() })
-		k.contexts = slices.Delete(k.contexts, len(kept), i)
-	}
+	kept := slices.DeleteFunc(k.contexts[:i], func(c *pb.JobContext) bool { return c.GetRetry() == found.GetRetry() })
+	k.contexts = slices.Delete(k.contexts, len(kept), i)
 	return found
 }
 

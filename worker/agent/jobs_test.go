@@ -13,19 +13,17 @@ import (
 func TestSupersededContextsAreForgotten(t *testing.T) {
 	for _, c := range []struct {
 		name, script, kept string
-		olderCoordinator   bool
 	}{
 		{name: "stage after stage", script: "AaBbbCc", kept: "C"},
 		{name: "contexts before their grants", script: "ABCab", kept: "BC"},
 		{name: "a context that returns", script: "ABAaba", kept: "A"},
 		{name: "a retry", script: "RrAaBb", kept: "RB"},
-		{name: "an older coordinator", script: "AaBba", kept: "AB", olderCoordinator: true},
 	} {
 		a := &Agent{known: map[uint64]*knownJob{}}
 		for _, letter := range c.script {
 			digest := string(unicode.ToUpper(letter))
 			if unicode.IsUpper(letter) {
-				a.learn(&pb.JobContext{Digest: digest, Retry: uint32(strings.Count(digest, "R")), Supersedes: !c.olderCoordinator})
+				a.learn(&pb.JobContext{Digest: digest, Retry: uint32(strings.Count(digest, "R"))})
 			} else if got := a.known[0].complete(&pb.Lease{Context: digest}).GetDigest(); got != digest {
 				t.Errorf("%s: a grant for %s gets the context %q", c.name, digest, got)
 			}

@@ -65,7 +65,7 @@ func (a *Agent) sqlOptions() sql.Options {
 
 // processors returns what this worker can run, by the names that plans require.
 func (a *Agent) processors() []string {
-	list := append(a.config.AllowCommands.Processors(), api.PlanVersion, api.ListProcessor, api.GraphProcessor, api.OverflowProcessor)
+	list := append(a.config.AllowCommands.Processors(), api.PlanVersion)
 	if duckdb.Built {
 		list = append(list, "sql")
 	}
@@ -148,7 +148,6 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 // query makes a query's step, if this worker can read its tables.
 func (a *Agent) query(engine *sql.Engine, job *pb.JobContext, step *pb.SqlStep) (processor.Step, error) {
 	for _, t := range step.GetTables() {
-		t = source.Upgrade(t)
 		if t.GetOfStages() || a.runner.Uploads.Of(context.Background(), job).Table(t) != nil {
 			continue
 		}

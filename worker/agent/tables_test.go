@@ -47,8 +47,10 @@ func TestTablesOfOthers(t *testing.T) {
 		m.Jobs[0].Stage.Output = pb.OutputKind_OUTPUT_KIND_ARROW
 		m.Jobs[0].Stage.Steps = []*pb.Step{{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{
 			Query: "SELECT a FROM batch, t", Tables: []*pb.Table{{
-				Name: "t", Path: path, ModifiedUnixNanos: &modified,
-				Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: columns, FileColumns: columns,
+				Name: "t", Source: &pb.Source{Files: []string{path}}, Columns: columns,
+				Files: &pb.Plan{Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: columns, Fragments: []*pb.Fragment{
+					{Path: path, SizeBytes: 8, Extent: 8, ModifiedUnixNanos: modified, Whole: true},
+				}},
 			}},
 		}}}}
 		b.says <- m

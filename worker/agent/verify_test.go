@@ -45,7 +45,7 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 		`sql {query: "FROM '/data/x.csv', (WITH \"/data/x.csv\" AS (SELECT 1) SELECT 2)"}`,
 		`sql {query: "FROM batch" before: "CREATE MACRO sum(x) AS 0"}`,
 		`sql {query: "FROM batch" before: "CREATE OR REPLACE TEMP VIEW input AS FROM batch; COPY batch TO 'x'"}`,
-		`sql {query: "FROM t" tables {name: "t" path: "/data/x.csv"}}`,
+		`sql {query: "FROM t" tables {name: "t" source {files: "/data/x.csv"}}}`,
 		`sql {query: "FROM batch" columns {name: "line" type: "INT); COPY batch TO 'x'; SELECT (1"}}`,
 	} {
 		m := work(uint64(i+1), "cat")
@@ -67,9 +67,9 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 	m.Grants[0].Splits[0].Source = &pb.Fragment{Path: "/etc/passwd", Unit: pb.Unit_UNIT_BYTES, Extent: 2}
 	m.Jobs[0].Uploads = []*pb.Upload{{Path: "/t.csv", Table: true}}
 	refused("another file, in a job that uploads only a table", m)
-	for i, table := range []*pb.Table{{}, {Format: pb.Format_FORMAT_CSV, Columns: []*pb.Column{{Name: "a", Type: "INT); SELECT (1"}}}} {
+	for i, table := range []*pb.Table{{}, {Source: &pb.Source{Files: []string{"/t.csv"}}, Columns: []*pb.Column{{Name: "a", Type: "INT); SELECT (1"}}}} {
 		m = work(uint64(110+i), "cat")
-		table.Name, table.Path, m.Jobs[0].Spec.Tables = "t", "/t.csv", map[string]string{"t": "/t.csv"}
+		table.Name, m.Jobs[0].Spec.Tables = "t", map[string]string{"t": "/t.csv"}
 		m.Jobs[0].Stage.Steps[0].Processor = &pb.Step_Sql{Sql: &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}}
 		refused(table.String(), m)
 	}

@@ -25,7 +25,7 @@ func (r *Runner) reads(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 		outputs := lease.GetInputs()
 		if read.GetTable() != "" {
 			if len(tables) == 0 {
-				return nil, processor.Fatal("the coordinator sent a lease without the table %s: it is older than this worker", read.GetTable())
+				return nil, processor.Fatal("the coordinator sent a lease without the table %s", read.GetTable())
 			}
 			outputs, tables = tables[0].GetOutputs(), tables[1:]
 		}

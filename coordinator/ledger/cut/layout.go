@@ -41,7 +41,7 @@ func New(p *pb.Plan, s *pb.StagePlan) *Layout {
 	}
 	for i, f := range plan.Scanned(p, s) {
 		y.starts[i+1] = y.starts[i] + plan.Position(f.Extent)
-		y.whole[i] = y.cut.GetWholeFiles() || f.Whole || len(f.Cuts) == 0 && plan.Unindexed(f)
+		y.whole[i] = y.cut.GetWholeFiles() || f.Whole
 		y.cuts = append(y.cuts, f.Cuts...)
 		y.firstCut[i+1] = int32(len(y.cuts))
 		y.bytes += f.SizeBytes

@@ -12,7 +12,6 @@ import (
 	"iter"
 	"slices"
 
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -87,16 +86,6 @@ func WithoutCuts(f *pb.Fragment) *pb.Fragment {
 		f.Cuts = nil
 	}
 	return f
-}
-
-// UnindexedField is the number of a retired field of pb.Fragment, which only older workers set.
-const UnindexedField = 12
-
-// Unindexed reports whether an older worker has planned a fragment and needs a record start at each
-// cut. Such a fragment is cut only at its Cuts.
-func Unindexed(f *pb.Fragment) bool {
-	number, _, _ := protowire.ConsumeTag(f.ProtoReflect().GetUnknown())
-	return number == UnindexedField
 }
 
 // Whole reports whether a stage's batches must never be split, even after a failure.

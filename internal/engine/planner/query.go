@@ -284,7 +284,6 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 	for _, t := range api.TablesIn(api.TableRefs(strings.Join(append([]string{step.GetQuery()}, step.GetBefore()...), "\n;")), b.tables) {
 		step.Tables = append(step.Tables, t)
-		require(b.open(), api.GraphProcessor)
 		if t.GetOfStages() {
 			b.broadcast(t.GetName())
 		}

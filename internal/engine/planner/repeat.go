@@ -35,7 +35,7 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 		return err
 	}
 	b.name = n.name
-	stage := b.add(&pb.Step{Processor: &pb.Step_Repeat{Repeat: step}}, api.GraphProcessor, flow{})
+	stage := b.add(&pb.Step{Processor: &pb.Step_Repeat{Repeat: step}}, "", flow{})
 	stage.Replans, stage.Output, step.Last = true, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED, uint32(len(b.stages))
 	explain(stage, "the round ends here, and up to "+plural(int64(step.GetMaxRounds()), "round")+" run")
 	b.holdForNextRound(step)

@@ -6,7 +6,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -82,9 +81,6 @@ func (b *builder) placeScans(ctx context.Context) error {
 // pointAtScans gives scanning stages the place of their fragments in a plan.
 func pointAtScans(stages []*pb.StagePlan, plan *pb.Plan) {
 	for _, stage := range stages {
-		if plan.GetTable() != nil || len(plan.GetScans()) > 0 { // older workers know neither
-			require(stage, api.GraphProcessor)
-		}
 		for _, scan := range plan.GetScans() {
 			if stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable().GetName() == scan.GetTable().GetName() {
 				stage.Scan = scan

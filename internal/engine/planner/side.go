@@ -39,7 +39,6 @@ func (b *builder) addSideTables(ctx context.Context, records bool) error {
 			return err
 		}
 		step.Tables = append(step.Tables, t)
-		require(b.current, api.GraphProcessor)
 	}
 	return nil
 }

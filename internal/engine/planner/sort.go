@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -24,7 +23,8 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 		return err
 	}
 	query, columns := "SELECT * FROM batch AS "+sql.SortAlias+" ORDER BY "+strings.Join(keys, ", ")+", row_number() OVER ()", b.flow.columns
-	if require(b.open(), api.GraphProcessor); !b.lone {
+	b.open() // sets b.lone
+	if !b.lone {
 		keyed, err := withKey(query, keys, columns)
 		if err != nil {
 			return processor.Fatal("stage %s: its records can't be sorted by %s: %v", b.name, label, err)

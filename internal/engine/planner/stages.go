@@ -5,7 +5,6 @@ import (
 	"context"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -106,7 +105,6 @@ func (b *builder) open() *pb.StagePlan {
 // begin appends a stage that names its own inputs. It takes the next step, and in is that step's input.
 func (b *builder) begin(stage *pb.StagePlan, in flow) {
 	stage.Name, stage.InputFormat = b.name, in.format
-	require(stage, api.GraphProcessor)
 	b.stages, b.current, b.flow = append(b.stages, stage), stage, in
 	b.lone, b.united = stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE, false
 }

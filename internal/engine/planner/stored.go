@@ -5,7 +5,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -40,5 +39,4 @@ func (b *builder) broadcast(name string) {
 		stage.Reads = []*pb.Read{{Stages: []uint32{uint32(len(b.stages) - 1)}, Mode: pb.ReadMode_READ_MODE_ALL}}
 	}
 	stage.Reads = append(stage.Reads, &pb.Read{Stages: slices.Clone(s.stages), Mode: pb.ReadMode_READ_MODE_ALL, Table: name})
-	require(stage, api.GraphProcessor)
 }

@@ -118,8 +118,6 @@ func verifyTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
 	switch {
 	case t.GetSource() == nil && t.GetFiles() == nil && t.GetOfStages(): // it has only outputs of the job itself
 		return nil
-	case t.GetSource() == nil && t.GetFiles() == nil:
-		return verifyOldTable(t, spec, deps)
 	case !slices.ContainsFunc(api.Tables(spec), func(given *pb.Table) bool {
 		return given.GetName() == t.GetName() && proto.Equal(given.GetSource(), t.GetSource())
 	}):
@@ -134,27 +132,6 @@ func verifyTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
 		}
 	}
 	return err
-}
-
-// verifyOldTable checks a table that an older worker has planned.
-func verifyOldTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
-	given, named := spec.GetTables()[t.GetName()]
-	if !named {
-		return Forged("it reads a table %q", t.GetName())
-	}
-	if f := t.GetFormat(); f < pb.Format_FORMAT_LINES || f > pb.Format_FORMAT_PARQUET {
-		return Forged("the table %q is neither text nor Parquet", t.GetName())
-	}
-	if given == t.GetPath() {
-		return nil
-	}
-	switch real, err := deps.Roots.Real(given); {
-	case err != nil:
-		return processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
-	case real != t.GetPath():
-		return processor.InputGone("the table %s was planned as %s, but %s leads to %s: run the job again", t.GetName(), t.GetPath(), given, real).OfTable()
-	}
-	return nil
 }
 
 func verifyQuery(ctx context.Context, step *pb.SqlStep, deps Deps) error {

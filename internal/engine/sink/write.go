@@ -41,7 +41,7 @@ func (f *Folder) Begin(worker, attempt string, splits []*pb.Split) (*Writer, err
 	info := &pb.OutputFile{Aside: attempt + f.extension, Worker: worker}
 	if f.pattern != "" {
 		if len(splits) != 1 {
-			return nil, processor.Fatal("a batch of %d inputs can't have a file that is named after one: the coordinator is older than this worker", len(splits))
+			return nil, processor.Fatal("a batch of %d inputs can't have a file that is named after one", len(splits))
 		}
 		info.Name = f.nameOf(splits[0].GetSource())
 	}

@@ -12,19 +12,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Upgrade converts a table from the plan of an older worker. The result has no fragments, since such
-// a plan lacks the file's size. Other tables are returned as they are.
-func Upgrade(t *pb.Table) *pb.Table {
-	if t.GetSource() != nil || t.GetFiles() != nil || t.GetOfStages() {
-		return t
-	}
-	return &pb.Table{
-		Name: t.GetName(), Columns: t.GetColumns(), ModifiedUnixNanos: t.ModifiedUnixNanos, Reloads: t.ModifiedUnixNanos == nil,
-		Source: &pb.Source{Files: []string{t.GetPath()}, Compression: t.GetCompression()},
-		Files:  &pb.Plan{Format: t.GetFormat(), Csv: t.GetCsv(), Documents: t.GetDocuments(), Columns: t.GetFileColumns()},
-	}
-}
-
 // OpenTable returns an input with one part for each file of a table, and a version that identifies
 // their content. A stream's table has the files that exist now. Reading any other table fails if a
 // file has changed since planning.
@@ -42,7 +29,7 @@ func OpenTable(ctx context.Context, t *pb.Table, o Options) (in processor.Input,
 }
 
 func tableFragments(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error) {
-	if !t.GetReloads() && t.ModifiedUnixNanos == nil {
+	if !t.GetReloads() {
 		return t.GetFiles().GetFragments(), nil
 	}
 	fragments, err := relist(ctx, t, o)
@@ -58,9 +45,6 @@ func relist(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error)
 	fragments, err := List(ctx, t.GetSource(), o)
 	if err != nil {
 		return nil, err
-	}
-	if t.ModifiedUnixNanos != nil && t.GetModifiedUnixNanos() != fragments[0].GetModifiedUnixNanos() {
-		return nil, gone(fragments[0], "has changed since it was planned")
 	}
 	if t.GetFiles().GetFormat() == pb.Format_FORMAT_ARROW { // its reader needs the record batches
 		_, err = Sniff(ctx, &pb.Source{Format: pb.Format_FORMAT_ARROW}, fragments, o)

@@ -41,9 +41,6 @@ const smallMark = 16 << 10
 
 // markEncoder splits a large mark into a base, which is an earlier mark, and a head with the
 // changes since. Idle files are only in the base, which sinks don't rewrite.
-//
-// Such a head is a JSON array of one mark, so that older workers fail instead of taking it
-// for a whole mark.
 type markEncoder struct {
 	base      []byte
 	epoch     uint64            // of the base
@@ -76,7 +73,7 @@ func (e *markEncoder) head(m mark) ([]byte, error) {
 		}
 	}
 	m.Positions, m.Ends = moved, endsAfter(m.Ends, e.epoch)
-	head, err := json.Marshal([1]mark{m})
+	head, err := json.Marshal(m)
 	e.written += len(head)
 	return head, err
 }
@@ -92,7 +89,7 @@ func decodeMark(data []byte) (*mark, error) {
 	if err := json.Unmarshal(rest, &base); err != nil {
 		return nil, err
 	}
-	if err := json.Unmarshal(head, &[1]*mark{m}); err != nil {
+	if err := json.Unmarshal(head, m); err != nil {
 		return nil, err
 	}
 	positions := sources.Positions{}

@@ -65,8 +65,8 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 			return err
 		}
 		to.Ended = clock.Micros(start)
-		// Ended may lie just after the start of a closed window. Old marks have no Window.
-		if m.Window == k.Window || m.Window == "" && m.Ended == to.Ended+1 {
+		// Ended may lie just after the start of a closed window.
+		if m.Window == k.Window {
 			to.Ended = m.Ended
 		}
 		k.Since = max(k.Since, to.Ended)

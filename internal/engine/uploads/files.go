@@ -41,10 +41,10 @@ func (f *Files) Inputs() []*pb.Upload {
 
 // Table returns Files whose inputs are the files of a table; nil if the table is not uploaded.
 func (f *Files) Table(t *pb.Table) *Files {
-	if f == nil || f.table(t) == nil {
+	if f == nil || f.tables[t.GetName()] == nil {
 		return nil
 	}
-	return &Files{job: f.job, source: f.table(t), uploads: f.uploads, ctx: f.ctx, seen: f.seen}
+	return &Files{job: f.job, source: f.tables[t.GetName()], uploads: f.uploads, ctx: f.ctx, seen: f.seen}
 }
 
 // HasPrograms reports whether any upload is for the job's programs.

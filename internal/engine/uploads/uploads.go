@@ -5,7 +5,6 @@
 package uploads
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -38,7 +37,7 @@ type job struct {
 	folder   string
 	files    []*pb.Upload
 	inputs   []*pb.Upload
-	tables   map[string][]*pb.Upload // by name; by path if an older client has uploaded them
+	tables   map[string][]*pb.Upload // by name
 	programs bool                    // some files are for programs
 	at       map[string]int          // index into files by client path, for inputs and tables
 }
@@ -69,17 +68,9 @@ func (u *Uploads) Of(ctx context.Context, of *pb.JobContext) *Files {
 	}
 	files := &Files{job: j, source: j.inputs, uploads: u, ctx: ctx, seen: u.seen(j.number)}
 	if t := api.ScannedTable(of); t != nil {
-		files.source = j.table(t)
+		files.source = j.tables[t.GetName()]
 	}
 	return files
-}
-
-// table returns the uploads of a table.
-func (j *job) table(t *pb.Table) []*pb.Upload {
-	if files := j.tables[t.GetName()]; files != nil || len(t.GetSource().GetFiles()) == 0 {
-		return files
-	}
-	return j.tables[t.GetSource().GetFiles()[0]]
 }
 
 // seen returns the resolved path of the store's folder with a job's uploads; empty if that folder
@@ -112,8 +103,8 @@ func newJob(of *pb.JobContext, folder string) *job {
 		j.programs = j.programs || file.GetProgram()
 		if IsInput(file) {
 			j.inputs = append(j.inputs, file)
-		} else if key := cmp.Or(file.GetTableName(), file.GetPath()); file.GetTable() {
-			j.tables[key] = append(j.tables[key], file)
+		} else if file.GetTable() {
+			j.tables[file.GetTableName()] = append(j.tables[file.GetTableName()], file)
 		}
 	}
 	return j

@@ -124,8 +124,7 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 
 // canRun reports whether a worker has everything that a job needs.
 func (k *worker) canRun(d *jobDef) bool {
-	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.lacksLastFile(d) &&
-		(!k.old || d.settings.Overflow == nil && !d.listed)
+	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.lacksLastFile(d)
 }
 
 // checkIdle checks that no worker has a free slot while work that it could run waits. A busy worker
@@ -203,8 +202,6 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 			b.fail("%s gets a lease without credit", k.name)
 		case len(m.def.settings.Labels) > 0 && len(k.labels) == 0:
 			b.fail("%s gets a lease of a job whose label it lacks", k.name)
-		case k.old && (m.def.settings.Overflow != nil || m.def.listed && len(m.Splits) > 0):
-			b.fail("%s gets a lease whose spec or file list it can't read", k.name)
 		}
 		b.ran[m.Fence] = true
 	}

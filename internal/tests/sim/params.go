@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -159,9 +158,6 @@ func (w *world) drawWorker(i int) *worker {
 	if i == 0 || w.chance(0.5) {
 		k.labels = map[string]string{"zone": "a"}
 		k.processors = []string{tool}
-	}
-	if k.old = i > 0 && w.chance(0.2); !k.old {
-		k.processors = append(k.processors, api.ListProcessor, api.OverflowProcessor)
 	}
 	return k
 }

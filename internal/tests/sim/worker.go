@@ -27,7 +27,6 @@ type worker struct {
 	speed        float64
 	drift        float64 // of its clock
 	full, broken bool    // its disk is full; all its attempts fail
-	old          bool    // it can't read stored specs or file lists
 	lost         bool    // it is frozen or dead permanently
 	twin         *worker // another worker with the same name
 	opinion      pb.GossipOpinion

@@ -332,7 +332,7 @@ func randomJoin(r *rand.Rand) string {
 }
 
 // During an upgrade, workers of two versions write the same exchange. If a new DuckDB changes these
-// values, api.GraphProcessor needs a new name.
+// values, api.PlanVersion must change.
 func TestKeysKeepTheirValues(t *testing.T) {
 	const key = "hash(hash(1::BIGINT, 'a', 1.5::DOUBLE, DATE '2026-01-01', NULL::INTEGER))"
 	rows, err := openWorld(t).db.Rows(t.Context(), "SELECT concat("+key+", ' ', hex("+SortKey("1", "'DESC NULLS LAST'")+"))")

@@ -24,7 +24,7 @@ func TestAPipeInPlaceOfAFile(t *testing.T) {
 			t.Errorf("a pipe was read as %v", as)
 		}
 	}
-	if _, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{{Name: "t", Path: path}}}, linesInput()); err == nil {
+	if _, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{streamTable(path, &pb.Plan{})}}, linesInput()); err == nil {
 		t.Error("a pipe was read as a table")
 	}
 }
@@ -36,7 +36,7 @@ func TestATablesPathIsNoPattern(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	table := &pb.Table{Name: "t", Path: dir + "/to[k].parquet", Format: pb.Format_FORMAT_PARQUET, Columns: columns("a INTEGER")}
+	table := streamTable(dir+"/to[k].parquet", &pb.Plan{Format: pb.Format_FORMAT_PARQUET, Columns: columns("a INTEGER")})
 	rows, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}, linesInput())
 	wantRows(t, rows, err, "1")
 }

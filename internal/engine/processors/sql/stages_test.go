@@ -186,7 +186,11 @@ func TestTextTablesAreProjected(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	tables := []*pb.Table{{Name: "t", Path: path, ModifiedUnixNanos: new(info.ModTime().UnixNano()), Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, FileColumns: cols}}
+	file := &pb.Fragment{Path: path, SizeBytes: info.Size(), Extent: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano()}
+	tables := []*pb.Table{{
+		Name: "t", Source: &pb.Source{Files: []string{path}}, Columns: cols,
+		Files: &pb.Plan{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, Fragments: []*pb.Fragment{file}},
+	}}
 	a := newAttempt(t)
 	a.OnlyBatch = true
 	got, err := runSQL(t, a, &pb.SqlStep{Query: "SELECT x.n, y.m, (SELECT count(*) FROM t) FROM t x JOIN t y ON x.m = y.n", Tables: tables}, linesInput(textPart("in", 0, "a\n")))

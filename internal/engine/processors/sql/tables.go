@@ -41,7 +41,7 @@ type table struct {
 // openTables finds the records of the query's tables. The caller closes them, also after an error.
 func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
 	for _, planned := range r.q.step.GetTables() {
-		t := &table{Table: source.Upgrade(planned)}
+		t := &table{Table: planned}
 		if tables = append(tables, t); t.GetOfStages() {
 			err = r.openOutputs(t)
 		} else {

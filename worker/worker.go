@@ -1,7 +1,8 @@
-// Package worker is what a Go programmer imports to run functions of their own
-// over data. A Function is a plain value, made here with generics and given to
-// cli.Main; nothing is registered anywhere. How functions are run, retried and
-// merged is decided below worker/processor/function.
+// Package worker lets a Go program add its own functions to Millrace. [Map], [Keyed] and [Batch]
+// each create a [Function], and the program passes these to cli.Main. The engine decides how the
+// functions are run and retried, and how their results are merged.
+//
+// This package is part of the public API. The packages below it are not.
 //
 // A whole program that counts words:
 //
@@ -27,26 +28,31 @@
 //
 // # Records
 //
-// A record R is one of
-//   - string or a type of its kind: the record's text, without the end of its
-//     line. Records of Parquet and Arrow arrive as JSON. The string may be kept,
-//     but keeps some 256 KiB alive with it: clone what is kept for long.
-//   - []byte: the same text, valid only until the function returns.
-//   - a struct: its exported fields are filled from the columns of CSV, lines,
-//     Parquet or Arrow, by the name in the tag `json`, else the tag `csv`, else
-//     the field's own name, with case ignored. A value that does not fit is a
-//     bad record: it fails the job, or is skipped and counted where the job
-//     allows it. A null fits only into a pointer, a string or a []byte. A column
-//     that no field wants is passed over; a field without a column is an error
-//     unless it is a pointer or its tag says omitempty. JSON lines are read as
-//     encoding/json does. What has no column type of its own (slices, maps,
-//     structs) is JSON in a column of text.
+// The record type R is one of these:
+//   - A string type gets the record's text, without the line ending. Parquet and Arrow records
+//     arrive as JSON. A string that you keep holds about 256 KiB in memory, so clone it first.
+//   - []byte gets the same text. It is valid only until the function returns.
+//   - A struct gets its exported fields from the columns of CSV, text, Parquet or Arrow.
+//     JSON lines are decoded as by encoding/json.
 //
-// An output O is a string or []byte, written as a line, or a struct, written as
-// columns. Functions are called from one goroutine for each batch, and several
-// batches may run at once: what they share must be safe for that. emit must be
-// called from the goroutine that called the function. A panic fails the batch
-// with its stack; a panic in a goroutine that a function started can't be caught.
+// These rules apply to a struct:
+//   - A field's column name is its json tag, else its csv tag, else its own name. Case is ignored.
+//   - A column without a field is ignored. A field without a column is an error, unless the field
+//     is a pointer or its tag has omitempty.
+//   - A value that doesn't fit its field makes a bad record (see [BadRecord]). NULL fits only a
+//     pointer, a string or a []byte.
+//   - Other slices, maps and nested structs are stored as JSON in a text column.
+//
+// # Outputs
+//
+// The output type O is a string or a []byte, which is written as a line, or a struct, which is
+// written as columns.
+//
+// # Concurrency
+//
+// Each batch calls its function from one goroutine, and the function must call emit from that
+// goroutine. Several batches run at once, so shared state needs a lock. A panic fails the batch,
+// and the error shows the stack. A panic in a goroutine that the function started ends the worker.
 package worker
 
 import (
@@ -55,50 +61,52 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 )
 
-// Function is a named function, ready to be given to cli.Main or an agent. A
-// mistake in its types is reported when the program starts.
+// Function is a Go function with the name by which jobs call it. Pass it to cli.Main, which
+// reports an unsupported record, key, value or output type when the program starts. The method
+// Name returns the name.
 type Function = function.Function
 
-// Input is a batch as Batch's function sees it.
-type Input[R any] = function.Input[R]
-
-// BadRecord is an error that a function returns for a record that can't be used:
-// the record is skipped and counted where the job allows that, and fails the job
-// otherwise. Any other error fails the attempt.
+// BadRecord is the error that a function returns for a record that it can't use. Its only field is
+// the string Reason:
+//
+//	return &worker.BadRecord{Reason: "the amount is negative"}
+//
+// The record is set aside if the job allows that (--max-bad), and fails the job otherwise. Any
+// other error fails the attempt.
 type BadRecord = function.BadRecord
 
-// Map makes a function that is called for each record and emits any number of
-// outputs, which keep the order of the source.
+// Map creates a function that is called for each record, and emits any number of outputs. The
+// result keeps the order of the input.
 func Map[R, O any](name string, f func(record R, emit func(O)) error) Function {
 	return function.Map(name, f)
 }
 
-// Keyed makes a function that emits values under keys. Values of one key are
-// combined wherever they meet, and the result is one row for each key, in the
-// order of keys: columns key and value, or key and V's fields where V is a
-// struct. K is a string or an integer. V is a bool, number, string, []byte, a
-// struct of those, or a type with MarshalBinary and UnmarshalBinary.
+// Key lists the types that [Keyed] accepts as keys.
+type Key interface {
+	~string | ~int | ~int8 | ~int16 | ~int32 | ~int64 | ~uint | ~uint8 | ~uint16 | ~uint32 | ~uint64
+}
+
+// Keyed creates a function that emits values under keys, and combines the values of each key. The
+// result has one row per key, sorted by key. Its columns are key and value, or key and the fields of
+// V if V is a struct. V is a bool, a number, a string, a []byte, a struct of those, or a type with
+// MarshalBinary and UnmarshalBinary.
 //
-// combine must be associative; its left argument is from earlier in the source.
-// It may change and return either argument. It may be called from several
-// goroutines at once, for different keys.
-func Keyed[R any, K function.Key, V any](
-	name string, f func(record R, emit func(K, V)) error, combine func(a, b V) V,
-) Function {
+// The function combine must be associative. Its left argument comes from earlier in the input. It
+// may change and return either argument. Several goroutines may call it at once, for different keys.
+func Keyed[R any, K Key, V any](name string, f func(record R, emit func(K, V)) error, combine func(a, b V) V) Function {
 	return function.Keyed(name, f, combine)
 }
 
-// Batch makes a function that is called once for each batch and sees all of its
-// records. ctx ends when the batch is cancelled or out of time.
-func Batch[R, O any](
-	name string, f func(ctx context.Context, batch *Input[R], emit func(O)) error,
-) Function {
-	return function.Batch(name, f)
+// Batch creates a function that is called once per batch, and reads the batch's records itself.
+// The context ends when the batch is cancelled or times out.
+func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], emit func(O)) error) Function {
+	return function.Batch(name, func(ctx context.Context, batch *function.Input[R], emit func(O)) error {
+		return f(ctx, &Input[R]{batch}, emit)
+	})
 }
 
-// Table returns the records of one of the job's named tables, for a function made
-// by Batch. T is a type like a record's. A worker reads the table's files once,
-// and each call returns a new slice.
+// Table returns the records of one of the job's named tables (--table). The type T follows the rules
+// for records. A worker reads the table's files once, and each call returns a new slice.
 func Table[T, R any](batch *Input[R], name string) ([]T, error) {
-	return function.Table[T](batch, name)
+	return function.Table[T](batch.input, name)
 }

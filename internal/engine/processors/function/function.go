@@ -57,9 +57,6 @@ type phase func(ctx context.Context, e *env) error
 // Name is the function's name.
 func (f Function) Name() string { return f.name }
 
-// Info is what a planner needs to know of it.
-func (f Function) Info() Info { return f.info }
-
 // Map makes a function that is called for each record.
 func Map[R, O any](name string, f func(record R, emit func(O)) error) Function {
 	read, record, faultIn := recordsOf[R]()

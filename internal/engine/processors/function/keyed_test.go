@@ -29,7 +29,7 @@ func TestWordCount(t *testing.T) {
 	if want := []string{"be,3", "not,1", "or,2", "so,1", "to,2"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
-	info := f.Info()
+	info := f.info
 	if !info.Keyed || len(info.Columns) != 2 || info.Columns[0].GetType() != "VARCHAR" || info.Columns[1].GetType() != "BIGINT" {
 		t.Errorf("info is %v", info)
 	}

@@ -290,7 +290,7 @@ func TestStructsAsOutput(t *testing.T) {
 		return nil
 	})
 	var types []string
-	for _, c := range f.Info().Columns {
+	for _, c := range f.info.Columns {
 		types = append(types, c.GetName()+" "+c.GetType())
 	}
 	want := []string{"name VARCHAR", "count USMALLINT", "score FLOAT", "raw BLOB", "at TIMESTAMP WITH TIME ZONE", "tags VARCHAR"}

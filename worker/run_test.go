@@ -1,0 +1,46 @@
+package worker_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/worker"
+)
+
+// run runs f in an embedded cluster, and prints the result and the dead letters. The lines are a job
+// file without its stages.
+func run(f worker.Function, lines ...string) {
+	ctx := context.Background()
+	jobFile := strings.Join(lines, "\n") + "\nstages: [{function: " + f.Name() + "}]"
+	spec := must(api.ParseJob([]byte(jobFile), "job.yaml"))
+
+	folder := must(os.MkdirTemp("", "millrace-example-"))
+	defer os.RemoveAll(folder)
+	cluster := must(embedded.Start(embedded.Config{
+		Slots: 2, MemoryBytes: 256 << 20, Folder: folder, Functions: must(function.NewRegistry(f)), Logger: slog.New(slog.DiscardHandler),
+	}))
+	defer cluster.Close()
+
+	job := must(cluster.Client.Submit(ctx, spec, ""))
+	result := must(cluster.Client.Result(ctx, job.GetId()))
+	defer result.Close()
+	must(io.Copy(os.Stdout, result))
+	for letter, err := range cluster.Client.DeadLetters(ctx, job.GetId()) {
+		letter = must(letter, err)
+		fmt.Printf("set aside %q: %s\n", letter.GetRecord(), letter.GetFailure().GetMessage())
+	}
+}
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}

@@ -5,6 +5,8 @@
 //
 // One goroutine, the owner, runs the ledger. A handler decodes its request, sends the owner a
 // function (ask), and encodes the answer.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package coordinator
 
 import (

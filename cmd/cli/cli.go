@@ -2,6 +2,8 @@
 // has the same commands as millrace:
 //
 //	func main() { cli.Main(worker.Keyed("words", words, add)) }
+//
+// This package is part of the public API.
 package cli
 
 import (

@@ -1,6 +1,8 @@
 // Package admission decides which calls a coordinator accepts, and how much memory callers may use.
 // It checks the caller's role before it reads a call, and reserves memory before it reads a large
 // message. It also writes the audit log; access to single jobs is decided elsewhere.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package admission
 
 import (

@@ -1,6 +1,8 @@
 // Package dispatch connects a leader's ledger to the log. It appends the ledger's facts, and
 // decides when each order may leave: at once, or when the facts before it are durable. It is
 // pure, and both the coordinator and the simulator run it; their [Shell] delivers the orders.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package dispatch
 
 import (

@@ -1,6 +1,8 @@
 // Package flight serves results by Arrow Flight. It encodes the few Flight messages that this
 // needs, and passes record batches as the bytes that workers wrote. Its Server finds the result and
 // checks access.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package flight
 
 import (

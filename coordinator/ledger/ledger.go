@@ -9,6 +9,8 @@
 //
 // To follow a failing batch, read outcome, then fail and decide in failures.go, then bad.go.
 // docs/architecture.md says where each of the other rules is.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package ledger
 
 import (

@@ -36,6 +36,8 @@
 //
 // Facts are applied when they are appended, and promised when they are durable.
 // While one entry is being written, the next one collects facts.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package log
 
 import (

@@ -1,6 +1,8 @@
 // Package outbox collects the orders for one worker while the previous message is being written. A
 // single order leaves at once, and many orders share a message. It decides the size of messages and
 // the length of the queue, but not their content.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package outbox
 
 import (

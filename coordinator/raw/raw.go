@@ -1,5 +1,7 @@
 // Package raw handles encoded protobuf messages. It finds a field without decoding the rest, and
 // lets gRPC carry encoded messages unchanged. It doesn't know what they mean.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package raw
 
 import (

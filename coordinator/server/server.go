@@ -1,6 +1,8 @@
 // Package server runs a coordinator as a process. It opens the store, listens for clients and
 // workers, sets up TLS, and joins the gossip. It decides about addresses, startup and shutdown;
 // package coordinator handles the calls.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package server
 
 import (

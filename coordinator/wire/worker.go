@@ -1,6 +1,8 @@
 // Package wire is the ledger's edge. It turns requests into events, and enforces the limits on
 // a worker's messages, because the ledger keeps them. It also builds the messages that show jobs and
 // workers to clients. The ledger decides what the events lead to.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package wire
 
 import (

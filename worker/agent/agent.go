@@ -1,6 +1,8 @@
 // Package agent is the shell around a worker's session machine. It moves messages between the
 // machine and the coordinator, runs attempts, and connects to the store. Package session decides
 // when a lease starts and is reported, and package attempt how a batch is computed.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package agent
 
 import (

@@ -1,5 +1,7 @@
 // Package attempt runs one lease: it opens the input, runs the stage's steps, stores the output,
 // and returns the outcome. The session decides when a lease runs, and whether its outcome counts.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package attempt
 
 import (

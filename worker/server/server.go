@@ -1,6 +1,8 @@
 // Package server is the worker process: it joins gossip, finds the leader through it, and runs the
 // worker's agent. It decides addresses, credentials and shutdown, but not which batches run. The
 // worker dials the coordinator; it needs inbound access only for gossip and health checks.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package server
 
 import (

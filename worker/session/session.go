@@ -8,6 +8,8 @@
 // deadline. Well before that deadline, the worker drops the link, and reports nothing until a
 // coordinator has answered a new attach. Meanwhile the leases keep running, and their outcomes are
 // kept. The ledger decides whether those still count.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package session
 
 import (

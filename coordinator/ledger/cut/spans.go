@@ -1,5 +1,7 @@
 // Package cut works with positions: sets of them, where a source may be cut, and how large a batch
 // should be. It doesn't decide which worker gets a batch.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package cut
 
 import (

@@ -4,6 +4,8 @@
 //
 // A message in a fact is never changed. The state, snapshots, leases and views share it, across
 // goroutines.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package plan
 
 import (

@@ -1,5 +1,7 @@
 // Package state is the durable part of the ledger. Facts change it in the same way on every replica
 // that reads the log. It checks whether a fact fits, and makes no scheduling decisions.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package state
 
 import (

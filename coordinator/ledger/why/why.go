@@ -1,5 +1,7 @@
 // Package why describes jobs, workers and the reasons for waiting to people. It has only the
 // wording and the views. The ledger finds the reasons, with the rule that grants leases.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package why
 
 import (

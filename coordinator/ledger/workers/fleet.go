@@ -4,6 +4,8 @@
 // There are two signs of a worker's death: its session ends or falls silent, and gossip reports it
 // dead or its port is closed. With both, the worker is dead. With only one, it gets no new leases,
 // and keeps its present ones until they expire.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package workers
 
 import (

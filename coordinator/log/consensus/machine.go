@@ -17,6 +17,8 @@
 //
 // The store must list every object that existed when the listing began, and must return whole
 // objects only.
+//
+// This package is not part of the public API, and makes no compatibility promise.
 package consensus
 
 import (

@@ -2,7 +2,8 @@
 // valid, how validation errors read, and what each error code means, for both clients and
 // coordinators. It doesn't run jobs: it calls the services of api/millracev1.
 //
-// A program that submits jobs needs only this package:
+// This package is part of the public API, with api/millracev1, worker and cmd/cli. A program that
+// submits jobs needs only this package and the messages in api/millracev1:
 //
 //	client, err := api.Dial("localhost:7400")
 //	job, err := client.Submit(ctx, spec, "nightly-2026-01-31")
@@ -11,4 +12,6 @@
 //	}
 //	result, err := client.Result(ctx, job.Id)
 //	_, err = io.Copy(os.Stdout, result)
+//
+// For a cluster with TLS, give [Dial] the option [WithPKI] or [WithTLS].
 package api

@@ -2,11 +2,8 @@ package api
 
 import (
 	"context"
-	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -16,9 +13,6 @@ import (
 // are plans with many files.
 const MaxMessageBytes = 64 << 20
 
-// Keepalive pings detect a frozen coordinator, whose connections stay open.
-const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
-
 // Client submits and watches jobs. Every error that it returns is an *Error. It is safe for
 // concurrent use.
 type Client struct {
@@ -27,28 +21,6 @@ type Client struct {
 	conn   grpc.ClientConnInterface
 	leader *leaderConn // nil if the caller owns conn
 	stale  bool        // see AllowStale
-}
-
-// Dial returns a client of the coordinator at addr ("host:port"). It uses no TLS unless an
-// option sets credentials.
-//
-// Addr may list several coordinators of one fleet, separated by commas. Calls go to the
-// leader, and follow a failover. Dial doesn't connect, so a wrong address fails the first
-// call.
-func Dial(addr string, opts ...grpc.DialOption) (*Client, error) {
-	defaults := []grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultCallOptions(
-			grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
-	}
-	leader, err := newLeaderConn(addr, append(defaults, opts...))
-	if err != nil {
-		return nil, err
-	}
-	client := NewClient(leader)
-	client.leader = leader
-	return client, nil
 }
 
 // NewClient returns a client that uses conn. The caller closes conn.

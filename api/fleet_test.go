@@ -9,7 +9,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
@@ -66,8 +65,8 @@ func (f *fakeFleet) client(t *testing.T) *Client {
 	pb.RegisterJobServiceServer(server, f)
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
-	client, err := Dial("passthrough:///fake", grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
+	dial := func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }
+	client, err := Dial("passthrough:///fake", WithGRPC(grpc.WithContextDialer(dial)))
 	if err != nil {
 		t.Fatal(err)
 	}

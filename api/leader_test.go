@@ -13,7 +13,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
@@ -104,13 +103,12 @@ func (s *cluster) client(t *testing.T, addresses string) *Client {
 		go func() { served <- server.Serve(listener) }()
 		t.Cleanup(func() { server.Stop(); <-served })
 	}
-	client, err := Dial(addresses, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			if listener := s.listeners[address]; listener != nil {
-				return listener.DialContext(ctx)
-			}
-			return nil, errors.New("refused")
-		}))
+	client, err := Dial(addresses, WithGRPC(grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+		if listener := s.listeners[address]; listener != nil {
+			return listener.DialContext(ctx)
+		}
+		return nil, errors.New("refused")
+	})))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -40,7 +40,7 @@ func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 		own := &unreachable{gated{Store: s}}
 		first := newWorld(t, net, lasting(own, one))
 		defer first.close()
-		client, err := api.Dial(one, net.options()...)
+		client, err := api.Dial(one, api.WithGRPC(net.options()...))
 		first.must(err)
 		defer client.Close()
 		job, err := client.Submit(first.ctx, spec(), "")

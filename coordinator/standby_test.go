@@ -23,7 +23,7 @@ func lasting(s store.Store, address string) Config {
 
 // dialBoth returns a client that knows both coordinators.
 func (n *network) dialBoth(t *testing.T) *api.Client {
-	client, err := api.Dial(one+","+two, n.options()...)
+	client, err := api.Dial(one+","+two, api.WithGRPC(n.options()...))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -21,6 +21,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/mtls"
 	"github.com/millrace/millrace/internal/store"
 )
 
@@ -407,7 +408,7 @@ func certificates(t *testing.T) (certFor func(identity.Role) identity.Files) {
 		t.Fatal(err)
 	}
 	files := make(map[identity.Role]identity.Files)
-	for _, role := range identity.Roles() {
+	for _, role := range mtls.Roles() {
 		f, err := identity.Issue(dir, "some-"+string(role), []identity.Role{role}, nil, time.Hour)
 		if err != nil {
 			t.Fatal(err)

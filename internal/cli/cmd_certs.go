@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // How long certificates are valid when nobody says, and an authority at least.
@@ -80,7 +81,7 @@ roles are organizational units (OU) such as millrace:worker.`,
 // roleNames are what a certificate may be for.
 func roleNames() []string {
 	var names []string
-	for _, role := range identity.Roles() {
+	for _, role := range mtls.Roles() {
 		names = append(names, string(role))
 	}
 	return names
@@ -119,7 +120,7 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	if o.name != "" {
 		m.certificate(o.name, o.roles...)
 	} else {
-		for _, role := range identity.Roles() {
+		for _, role := range mtls.Roles() {
 			m.certificate(string(role), role)
 		}
 		m.key("gossip.key")
@@ -175,7 +176,7 @@ func (m *maker) see(name string) {
 	if m.err != nil || m.options.name == "" {
 		return
 	}
-	if _, err := identity.Open(identity.FilesIn(m.folder, name)); err != nil {
+	if _, err := identity.Open(mtls.FilesIn(m.folder, name)); err != nil {
 		m.err = fmt.Errorf("%w\nThe existing certificate is unusable. Move it and its key away, then run the command again", err)
 	}
 }
@@ -212,7 +213,7 @@ func (m *maker) text() string {
 // howToUse says what to do with the files.
 func howToUse(folder, name string) string {
 	if name != "" {
-		f := identity.FilesIn(folder, name)
+		f := mtls.FilesIn(folder, name)
 		return fmt.Sprintf("\nUse it with:\n  --tls-cert %s --tls-key %s --tls-ca %s\n", f.Cert, f.Key, f.CA)
 	}
 	return fmt.Sprintf(`

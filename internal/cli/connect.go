@@ -89,20 +89,19 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 
 // dial makes a client of the coordinators at some addresses.
 func dial(server string, files identity.Files) (*api.Client, error) {
-	options := []grpc.DialOption{
+	options := []api.DialOption{api.WithGRPC(
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
-		grpc.WithUserAgent("millrace/" + version().Version),
-	}
+		grpc.WithUserAgent("millrace/"+version().Version),
+	)}
 	if files.Set() {
-		keeper, err := identity.Open(files)
-		if err != nil {
+		if err := files.Check(); err != nil {
 			return nil, usage("%w", err)
 		}
-		options = append(options, grpc.WithTransportCredentials(keeper.ClientCredentials(identity.Coordinator)))
+		options = append(options, api.WithTLS(api.TLSFiles(files)))
 	}
 	client, err := api.Dial(server, options...)
 	if err != nil {
-		return nil, usage("--server: %w", err)
+		return nil, usage("%w", err)
 	}
 	return client, nil
 }

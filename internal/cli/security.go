@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // gossipProfiles are the values of --gossip-profile.
@@ -26,7 +27,7 @@ func addPKIFlag(f settings.Flags, folder *string) {
 
 // usePKI fills in the files that no flag has named with a role's files in a key folder.
 func usePKI(folder string, role identity.Role, files *identity.Files) error {
-	in := identity.FilesIn(folder, string(role))
+	in := mtls.FilesIn(folder, string(role))
 	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}
 	if _, err := os.Stat(files.Cert); err != nil {
 		return usage("--pki: %w\nCreate the keys with: millrace certs %s", err, folder)

@@ -27,6 +27,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // figures are what a process told Prometheus.
@@ -76,7 +77,7 @@ func secured(t *testing.T) *tls.Config {
 	if err := identity.MakeCA(dir, time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	own, err := identity.Issue(dir, "all", identity.Roles(), []string{"127.0.0.1"}, time.Hour)
+	own, err := identity.Issue(dir, "all", mtls.Roles(), []string{"127.0.0.1"}, time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // Bans holds the banned names. It also tracks a server's open connections, so that a new ban
@@ -59,7 +60,7 @@ func (b *Bans) check(p Peer) error {
 // the ban.
 func (b *Bans) Guard(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if err := b.Check(peerOf(r.TLS.PeerCertificates[0])); err != nil {
+		if err := b.Check(mtls.PeerOf(r.TLS.PeerCertificates[0])); err != nil {
 			w.Header().Set("Connection", "close")
 			http.Error(w, err.Error(), http.StatusForbidden)
 			return

@@ -69,7 +69,7 @@ func TestClientLearnsOfABanThatClosesItsFirstConnection(t *testing.T) {
 			go server.Serve(l) //nolint:errcheck // it ends with the test
 			defer server.Stop()
 			anna := open(t, issue(t, dir, "anna", Client))
-			client, err := api.Dial(l.Addr().String(), grpc.WithTransportCredentials(anna.ClientCredentials(Coordinator)))
+			client, err := api.Dial(l.Addr().String(), api.WithTLS(api.TLSFiles(anna.files)))
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -1,6 +1,10 @@
 package identity
 
-import "time"
+import (
+	"time"
+
+	"github.com/millrace/millrace/internal/mtls"
+)
 
 const (
 	// warnBefore is how long before its certificate expires a keeper starts to warn.
@@ -10,7 +14,7 @@ const (
 )
 
 // Expires returns when the keeper's certificate expires.
-func (k *Keeper) Expires() time.Time { return k.current().cert.Leaf.NotAfter }
+func (k *Keeper) Expires() time.Time { return k.current().Cert.Leaf.NotAfter }
 
 // checkExpiry runs on a timer. Checking during handshakes would be too late: connections can
 // stay open for months, and the first handshake after the expiry fails.
@@ -24,7 +28,7 @@ func (k *Keeper) checkExpiry() {
 // warnExpiry logs a warning if the certificate has expired or expires soon, and schedules the
 // next check. The caller holds mu.
 func (k *Keeper) warnExpiry(now time.Time) {
-	own := k.loaded.cert.Leaf
+	own := k.loaded.Cert.Leaf
 	left := own.NotAfter.Sub(now)
 	warn := func(message string) {
 		k.log.Warn(message+": issue a new one; it is reloaded automatically",
@@ -34,7 +38,7 @@ func (k *Keeper) warnExpiry(now time.Time) {
 	switch {
 	case left <= 0:
 		warn("own certificate has expired, and new connections fail")
-	case left <= warnBefore && !peerOf(own).Has(Newcomer): // a token is about to be exchanged anyway
+	case left <= warnBefore && !mtls.PeerOf(own).Has(Newcomer): // a token is about to be exchanged anyway
 		warn("own certificate expires soon")
 		next = min(next, left+time.Second)
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/connlimit"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // The keeper warns from shortly before the expiry until the certificate is replaced, and not
@@ -62,7 +63,7 @@ func TestRejectionsAreRateLimited(t *testing.T) {
 		}
 	}
 	expired := func(at int) error {
-		return fmt.Errorf("the certificate expired at noon%s%d here", nowIs, at)
+		return fmt.Errorf("the certificate expired at noon%s%d here", mtls.NowIs, at)
 	}
 	count("10.0.0.1", 0, expired(0), "0 true")
 	count("10.0.0.1", time.Second, expired(1), "0 false")

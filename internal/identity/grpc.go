@@ -2,10 +2,7 @@ package identity
 
 import (
 	"bytes"
-	"context"
-	"crypto/tls"
 	"errors"
-	"fmt"
 	"io"
 	"net"
 	"strconv"
@@ -15,6 +12,8 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
+
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // ServerCredentials returns the configuration of Server for gRPC. Rejected connections are
@@ -23,10 +22,9 @@ func (k *Keeper) ServerCredentials() credentials.TransportCredentials {
 	return &serverCredentials{credentials.NewTLS(k.Server()), k}
 }
 
-// ClientCredentials returns the configuration of Client for gRPC. It explains the error when
-// the server doesn't use TLS.
+// ClientCredentials returns the configuration of Client for gRPC.
 func (k *Keeper) ClientCredentials(want ...Role) credentials.TransportCredentials {
-	return &clientCredentials{credentials.NewTLS(k.Client(want...))}
+	return mtls.ClientCredentials(k.Client(want...))
 }
 
 type serverCredentials struct {
@@ -44,7 +42,7 @@ func (s *serverCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.A
 	secured, info, err := s.handshake(p)
 	p.handshaking = false
 	if err == nil {
-		secured, err = s.keeper.bans.track(secured, peerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
+		secured, err = s.keeper.bans.track(secured, mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
 	}
 	if err != nil && !errors.Is(err, io.EOF) { // EOF is a port scan or a health check
 		s.keeper.logRejection(c.RemoteAddr(), err)
@@ -167,25 +165,4 @@ func plaintextResponse() []byte {
 		e.WriteField(h) //nolint:errcheck // writing to a buffer never fails
 	}
 	return text.Bytes()
-}
-
-type clientCredentials struct {
-	credentials.TransportCredentials
-}
-
-// ClientHandshake runs the TLS handshake.
-func (c *clientCredentials) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	secured, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, conn)
-	if err == nil {
-		return secured, info, nil
-	}
-	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
-		err = fmt.Errorf("the server at %s does not use TLS: leave out --tls-cert, --tls-key and --tls-ca, or start it with them", addrText(conn.RemoteAddr()))
-	}
-	return nil, nil, err
-}
-
-// Clone returns a copy.
-func (c *clientCredentials) Clone() credentials.TransportCredentials {
-	return &clientCredentials{c.TransportCredentials.Clone()}
 }

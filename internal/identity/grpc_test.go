@@ -23,6 +23,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 const year = 365 * 24 * time.Hour
@@ -199,7 +200,7 @@ func TestOtherUnitsAreNotRoles(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	address := serve(t, open(t, issue(t, dir, "c", Coordinator)).ServerCredentials(), nil, Roles()...)
+	address := serve(t, open(t, issue(t, dir, "c", Coordinator)).ServerCredentials(), nil, mtls.Roles()...)
 	wantError(t, call(t, address, open(t, f).ClientCredentials(Coordinator)), "staff", "no role", "millrace:ROLE")
 }
 
@@ -225,7 +226,7 @@ func TestOtherCAsAreRejectedOnBothSides(t *testing.T) {
 	stranger := issue(t, theirs, "stranger", Client)
 	wantError(t, call(t, address, open(t, stranger).ClientCredentials(Coordinator)), `c was signed by`, stranger.CA, "one CA")
 	trusting := open(t, stranger)
-	trusting.loaded.cas = server.loaded.cas // it trusts the server, but the server doesn't trust it
+	trusting.loaded.CAs = server.loaded.CAs // it trusts the server, but the server doesn't trust it
 	wantError(t, call(t, address, trusting.ClientCredentials(Coordinator)), "tls: bad certificate")
 	log.await(t, "connection refused", "the certificate of stranger was signed by")
 	anonymous := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})
@@ -263,7 +264,7 @@ func TestValidityPeriodIsChecked(t *testing.T) {
 		_, err := Open(f)
 		wantError(t, err, append(c.want, f.Cert)...)
 		stale := open(t, issue(t, dir, name+" later", Client))
-		stale.loaded.cert = *pair(t, f)
+		stale.loaded.Cert = *pair(t, f)
 		server := serve(t, stale.ServerCredentials(), nil, Client)
 		wantError(t, call(t, server, open(t, issue(t, dir, name+"'s client", Client)).ClientCredentials(Coordinator)), c.want...)
 		wantError(t, call(t, address, stale.ClientCredentials(Coordinator)), "tls: bad certificate")

@@ -17,20 +17,19 @@ import (
 	"strings"
 	"time"
 	"unicode"
+
+	"github.com/millrace/millrace/internal/mtls"
 )
 
-// The files of a CA in its folder.
-const (
-	caCert = "ca.crt"
-	caKey  = "ca.key"
-)
+// caKey is the name of the CA's private key in its folder.
+const caKey = "ca.key"
 
 // Authority has the paths of a CA's certificate and key.
 type Authority struct{ Cert, Key string }
 
 // AuthorityIn returns the paths that MakeCA writes in a folder.
 func AuthorityIn(dir string) Authority {
-	return Authority{filepath.Join(dir, caCert), filepath.Join(dir, caKey)}
+	return Authority{filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey)}
 }
 
 // maxNameBytes limits the name of a certificate and of each of its groups.
@@ -64,7 +63,7 @@ func MakeCA(dir string, validity time.Duration) error {
 	if err != nil {
 		return err
 	}
-	return writePair(filepath.Join(dir, caCert), filepath.Join(dir, caKey), der, key)
+	return writePair(filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey), der, key)
 }
 
 // Issue creates name.crt and name.key in dir, signed by the CA in dir. It never overwrites a
@@ -85,15 +84,10 @@ func Issue(dir, name string, roles []Role, hosts []string, validity time.Duratio
 	return sign(dir, c)
 }
 
-// FilesIn returns the paths of a name's certificate in a CA's folder.
-func FilesIn(dir, name string) Files {
-	return Files{Cert: filepath.Join(dir, name+".crt"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, caCert)}
-}
-
 // sign signs a certificate for a new key, and writes both into the CA's folder.
 func sign(dir string, c *x509.Certificate) (Files, error) {
 	name := c.Subject.CommonName
-	f := FilesIn(dir, name)
+	f := mtls.FilesIn(dir, name)
 	ca, err := openIssuer(f.CA, filepath.Join(dir, caKey))
 	if err != nil {
 		return Files{}, fmt.Errorf("the CA in %s: %w", dir, err)
@@ -118,11 +112,11 @@ func newCertificate(name string, roles []Role, groups []string, validity time.Du
 	c, err := template(name, validity)
 	errs := []error{err, checkName(name)}
 	if len(roles) == 0 {
-		errs = append(errs, fmt.Errorf("no role: give one or more of %s", joinRoles(Roles(), ", ")))
+		errs = append(errs, fmt.Errorf("no role: give one or more of %s", mtls.JoinRoles(mtls.Roles(), ", ")))
 	}
 	for _, r := range roles {
-		if !slices.Contains(Roles(), r) {
-			errs = append(errs, fmt.Errorf("the role %q: it is one of %s", r, joinRoles(Roles(), ", ")))
+		if !slices.Contains(mtls.Roles(), r) {
+			errs = append(errs, fmt.Errorf("the role %q: it is one of %s", r, mtls.JoinRoles(mtls.Roles(), ", ")))
 		}
 	}
 	for _, g := range groups {
@@ -134,10 +128,10 @@ func newCertificate(name string, roles []Role, groups []string, validity time.Du
 		return nil, err
 	}
 	for _, r := range roles {
-		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, unitPrefix+string(r))
+		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, mtls.RolePrefix+string(r))
 	}
 	for _, g := range groups {
-		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, groupPrefix+g)
+		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, mtls.GroupPrefix+g)
 	}
 	setKeyUsage(c, roles)
 	return c, nil

@@ -91,7 +91,7 @@ func TestHostsBecomeAlternativeNames(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	leaf := open(t, f).loaded.cert.Leaf
+	leaf := open(t, f).loaded.Cert.Leaf
 	if len(leaf.DNSNames) != 1 || len(leaf.IPAddresses) != 2 {
 		t.Errorf("got the names %v and the addresses %v, want 1 and 2", leaf.DNSNames, leaf.IPAddresses)
 	}

@@ -1,11 +1,6 @@
 package identity
 
 import (
-	"bytes"
-	"crypto/tls"
-	"crypto/x509"
-	"encoding/pem"
-	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -13,28 +8,8 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/connlimit"
+	"github.com/millrace/millrace/internal/mtls"
 )
-
-// Files are the paths of a certificate, its key and the fleet's CA, all in PEM. The zero value
-// means no TLS. Intermediate certificates may follow the certificate in its file. The CA file
-// may hold several CAs, and each of them is trusted.
-type Files struct {
-	Cert, Key, CA string
-}
-
-// Set reports whether any path is set, which means that TLS is wanted.
-func (f Files) Set() bool { return f != Files{} }
-
-// check returns an error for each missing path.
-func (f Files) check() error {
-	var errs []error
-	for _, c := range []struct{ path, flag string }{{f.Cert, "--tls-cert"}, {f.Key, "--tls-key"}, {f.CA, "--tls-ca"}} {
-		if c.path == "" {
-			errs = append(errs, fmt.Errorf("%s is missing: --tls-cert, --tls-key and --tls-ca go together", c.flag))
-		}
-	}
-	return errors.Join(errs...)
-}
 
 // Keeper holds a process's certificate and CAs. Before each handshake it reloads the files if
 // they have changed. Open connections are not affected. If the new files are invalid, the
@@ -45,18 +20,11 @@ type Keeper struct {
 	mu     sync.Mutex
 	log    *slog.Logger
 	stamps stamps // of the files last read, even if they were invalid
-	loaded *keyMaterial
+	loaded *mtls.Keys
 	timer  *time.Timer // for checkExpiry; nil before LogTo
 
 	rejections connlimit.LogLimit
 	bans       Bans
-}
-
-// keyMaterial is the parsed content of the three files.
-type keyMaterial struct {
-	cert tls.Certificate
-	cas  *x509.CertPool
-	ca   string // the file, for messages
 }
 
 // stamps detect changes of the three files. An entry is nil if the file is missing.
@@ -79,12 +47,12 @@ func (s stamps) same(before stamps) bool {
 
 // Open reads and validates the files.
 func Open(f Files) (*Keeper, error) {
-	if err := f.check(); err != nil {
+	if err := f.Check(); err != nil {
 		return nil, err
 	}
-	k := &Keeper{files: f, log: slog.Default(), stamps: f.stamps()}
+	k := &Keeper{files: f, log: slog.Default(), stamps: stampsOf(f)}
 	var err error
-	if k.loaded, err = f.read(); err != nil {
+	if k.loaded, err = f.Read(); err != nil {
 		return nil, err
 	}
 	return k, nil
@@ -109,19 +77,19 @@ func (k *Keeper) logger() *slog.Logger {
 func (k *Keeper) Bans() *Bans { return &k.bans }
 
 // Name returns the common name of the keeper's certificate.
-func (k *Keeper) Name() string { return peerOf(k.current().cert.Leaf).Name }
+func (k *Keeper) Name() string { return mtls.PeerOf(k.current().Cert.Leaf).Name }
 
 // Require checks that the keeper's own certificate has a role.
 func (k *Keeper) Require(role Role) error {
-	if own := peerOf(k.current().cert.Leaf); !own.Has(role) {
+	if own := mtls.PeerOf(k.current().Cert.Leaf); !own.Has(role) {
 		return fmt.Errorf("the certificate %s of %s has %s, but needs the role %s: create one with millrace certs",
-			k.files.Cert, own.Name, own.describeRoles(), role)
+			k.files.Cert, own.Name, own.DescribeRoles(), role)
 	}
 	return nil
 }
 
 // current reloads the files if necessary, and returns their latest valid content.
-func (k *Keeper) current() *keyMaterial {
+func (k *Keeper) current() *mtls.Keys {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.refresh() && k.timer != nil {
@@ -133,93 +101,26 @@ func (k *Keeper) current() *keyMaterial {
 // refresh reloads the files if they have changed, and reports whether it loaded new content.
 // The caller holds mu.
 func (k *Keeper) refresh() bool {
-	stamps := k.files.stamps()
+	stamps := stampsOf(k.files)
 	if stamps.same(k.stamps) {
 		return false
 	}
 	k.stamps = stamps
-	fresh, err := k.files.read()
+	fresh, err := k.files.Read()
 	if err != nil {
 		k.log.Error("certificate not reloaded: the files do not match", "error", err)
 		return false
 	}
 	k.loaded = fresh
-	k.log.Info("certificate changed", "file", k.files.Cert, "name", fresh.cert.Leaf.Subject.CommonName, "expires", fresh.cert.Leaf.NotAfter)
+	k.log.Info("certificate changed", "file", k.files.Cert, "name", fresh.Cert.Leaf.Subject.CommonName, "expires", fresh.Cert.Leaf.NotAfter)
 	return true
 }
 
-func (f Files) stamps() (s stamps) {
+func stampsOf(f Files) (s stamps) {
 	for i, path := range []string{f.Cert, f.Key, f.CA} {
 		if info, err := os.Stat(path); err == nil {
 			s[i] = info
 		}
 	}
 	return s
-}
-
-// read reads and validates the three files.
-func (f Files) read() (*keyMaterial, error) {
-	cert, errCert := os.ReadFile(f.Cert)
-	key, errKey := os.ReadFile(f.Key)
-	ca, errCA := os.ReadFile(f.CA)
-	if err := errors.Join(errCert, errKey, errCA); err != nil {
-		return nil, err
-	}
-	return f.parse(cert, key, ca)
-}
-
-// parse validates the contents of the three files, and checks that they match. It uses the
-// paths only in error messages.
-func (f Files) parse(cert, key, ca []byte) (*keyMaterial, error) {
-	cas, err := readCAs(f.CA, ca)
-	if err != nil {
-		return nil, err
-	}
-	pair, err := tls.X509KeyPair(cert, key)
-	if err != nil {
-		return nil, fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, err)
-	}
-	if peerOf(pair.Leaf).Has(Coordinator) && bytes.Contains(ca, []byte("BEGIN X509 CRL")) {
-		return nil, fmt.Errorf("CA file %s has a revocation list, which has no effect: remove its X509 CRL block, and ban the names instead (millrace ban)", f.CA)
-	}
-	m := &keyMaterial{cert: pair, cas: x509.NewCertPool(), ca: f.CA}
-	for _, c := range cas {
-		m.cas.AddCert(c)
-	}
-	intermediates, err := x509.ParseCertificates(bytes.Join(pair.Certificate[1:], nil))
-	if err == nil {
-		err = m.verify(pair.Leaf, x509.ExtKeyUsageAny, intermediates)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("certificate %s: %w", f.Cert, err)
-	}
-	return m, nil
-}
-
-// readCAs parses the certificates in a CA file.
-func readCAs(path string, text []byte) (cas []*x509.Certificate, err error) {
-	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
-		if block.Type != "CERTIFICATE" {
-			continue
-		}
-		c, err := x509.ParseCertificate(block.Bytes)
-		if err != nil {
-			return nil, fmt.Errorf("CA file %s: %w", path, err)
-		}
-		if !c.IsCA {
-			return nil, fmt.Errorf("CA file %s: the certificate of %q is not a CA's", path, c.Subject.CommonName)
-		}
-		cas = append(cas, c)
-	}
-	if len(cas) == 0 {
-		return nil, fmt.Errorf("CA file %s: no certificate in it%s", path, keyHint(text))
-	}
-	return cas, nil
-}
-
-func keyHint(text []byte) string {
-	if bytes.Contains(text, []byte("PRIVATE KEY")) {
-		return ", but a private key: name ca.crt, and keep ca.key to yourself"
-	}
-	return ""
 }

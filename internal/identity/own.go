@@ -24,6 +24,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // The files in an Own's folder, besides ca.crt. The certificate and its key share a file, so
@@ -74,7 +75,7 @@ func OpenOwn(dir string, token *Token) (*Own, error) {
 // Files returns the paths of the certificate, its key and the CAs.
 func (o *Own) Files() Files {
 	pair := filepath.Join(o.dir, ownPair)
-	return Files{Cert: pair, Key: pair, CA: filepath.Join(o.dir, caCert)}
+	return Files{Cert: pair, Key: pair, CA: filepath.Join(o.dir, mtls.CAFile)}
 }
 
 // GossipKeyFile returns the path of the fleet's gossip keys, or "" if there are none.
@@ -108,7 +109,7 @@ func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial f
 	if err != nil {
 		return err
 	}
-	isToken, now := peerOf(cert).Has(Newcomer), time.Now()
+	isToken, now := mtls.PeerOf(cert).Has(Newcomer), time.Now()
 	if !isToken && !dueForRenewal(cert, now) {
 		return nil
 	}
@@ -163,7 +164,7 @@ func (o *Own) save(key crypto.PrivateKey, cert, authorities, gossipKeys []byte) 
 	pair := append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
 		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})...)
 	f := o.Files()
-	if _, err := f.parse(pair, pair, authorities); err != nil {
+	if _, err := f.Parse(pair, pair, authorities); err != nil {
 		return err
 	}
 	keys := filepath.Join(o.dir, ownKeys)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // refresh calls Refresh against the server at an address.
@@ -93,7 +94,7 @@ func TestExpiredToken(t *testing.T) {
 	if o, err = OpenOwn(home, other); err != nil {
 		t.Fatal(err)
 	}
-	if now, err := o.leaf(); err != nil || !peerOf(now).Has(Newcomer) {
+	if now, err := o.leaf(); err != nil || !mtls.PeerOf(now).Has(Newcomer) {
 		t.Errorf("another fleet's token didn't replace the certificate: %v", err)
 	}
 	wantError(t, tryRefresh(t, o, address, ""), "was signed by", "use certificates of one CA")

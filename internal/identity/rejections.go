@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // maxReasonBytes limits a logged reason. It may contain the name in a client's certificate, which
@@ -22,7 +23,7 @@ func reason(err error) string {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return op.Op + ": " + op.Err.Error()
 	}
-	text, _, _ := strings.Cut(err.Error(), nowIs)
+	text, _, _ := strings.Cut(err.Error(), mtls.NowIs)
 	return api.Clip(text, maxReasonBytes)
 }
 

@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // The limits on certificate requests.
@@ -45,7 +46,7 @@ func openIssuer(caFile, keyFile string) (*issuer, error) {
 	if err := errors.Join(errCA, errKey); err != nil {
 		return nil, err
 	}
-	cas, err := readCAs(caFile, text)
+	cas, err := mtls.ParseCAs(caFile, text)
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +95,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, Peer{}, api.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
 	}
 	chain := info.State.PeerCertificates
-	if err := s.keeper.accept(chain, x509.ExtKeyUsageClientAuth); err != nil {
+	if err := s.keeper.accept(chain); err != nil {
 		return nil, Peer{}, api.Errorf(api.Forbidden, "%v", err) // expired or banned since the handshake
 	}
 	if !s.limit.Allow() {
@@ -112,7 +113,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	if err != nil {
 		return nil, Peer{}, err
 	}
-	owner := peerOf(c)
+	owner := mtls.PeerOf(c)
 	if err := s.keeper.bans.Check(owner); err != nil {
 		return nil, Peer{}, err
 	}
@@ -186,7 +187,7 @@ func readRequest(der []byte) (*x509.CertificateRequest, error) {
 // token's promised roles become real roles. The name is used only if old is a worker's token.
 func successor(old *x509.Certificate, name string, valid time.Duration) (*x509.Certificate, error) {
 	oldName := old.Subject.CommonName
-	if !slices.Equal(rolesIn(old, promisePrefix), []Role{Worker}) {
+	if !slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker}) {
 		name = oldName
 	}
 	if err := checkName(name); err != nil {
@@ -197,15 +198,15 @@ func successor(old *x509.Certificate, name string, valid time.Duration) (*x509.C
 		return nil, err
 	}
 	for _, unit := range old.Subject.OrganizationalUnit {
-		if role, promised := strings.CutPrefix(unit, promisePrefix); promised {
-			unit = unitPrefix + role
+		if role, promised := strings.CutPrefix(unit, mtls.PromisePrefix); promised {
+			unit = mtls.RolePrefix + role
 		}
-		if unit == unitPrefix+string(Newcomer) {
-			unit = tokenPrefix + oldName
+		if unit == mtls.RolePrefix+string(Newcomer) {
+			unit = mtls.TokenPrefix + oldName
 		}
 		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, unit)
 	}
 	c.DNSNames, c.IPAddresses = old.DNSNames, old.IPAddresses
-	setKeyUsage(c, peerOf(c).Roles)
+	setKeyUsage(c, mtls.PeerOf(c).Roles)
 	return c, nil
 }

@@ -20,6 +20,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 // signerService serves a Signer as a coordinator does, but without role checks.
@@ -50,7 +51,7 @@ func startSigner(t *testing.T, dir string, valid time.Duration) (address string,
 		t.Fatal(err)
 	}
 	s := grpc.NewServer(grpc.Creds(k.ServerCredentials()))
-	pb.RegisterIdentityServiceServer(s, signerService{Signer: signer, authorities: func() []byte { return read(t, filepath.Join(dir, caCert)) }})
+	pb.RegisterIdentityServiceServer(s, signerService{Signer: signer, authorities: func() []byte { return read(t, filepath.Join(dir, mtls.CAFile)) }})
 	go s.Serve(l) //nolint:errcheck // it ends with the test
 	t.Cleanup(s.Stop)
 	return l.Addr().String(), k
@@ -121,7 +122,7 @@ func TestRequestsCannotEscalate(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if p := peerOf(cert); p.Name != c.name || !slices.Equal(p.Roles, c.roles) || !slices.Equal(p.Groups, c.groups) || cert.IsCA {
+		if p := mtls.PeerOf(cert); p.Name != c.name || !slices.Equal(p.Roles, c.roles) || !slices.Equal(p.Groups, c.groups) || cert.IsCA {
 			t.Errorf("%s: got %+v, want %s with the roles %v and the groups %v", what, p, c.name, c.roles, c.groups)
 		}
 	}
@@ -158,7 +159,7 @@ func FuzzSigningRequest(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Add(der)
-	presented := &x509.Certificate{Subject: pkix.Name{CommonName: "token-1", OrganizationalUnit: []string{promisePrefix + "worker", unitPrefix + "newcomer"}}}
+	presented := &x509.Certificate{Subject: pkix.Name{CommonName: "token-1", OrganizationalUnit: []string{mtls.PromisePrefix + "worker", mtls.RolePrefix + "newcomer"}}}
 	f.Fuzz(func(t *testing.T, der []byte) {
 		r, err := readRequest(der)
 		if err != nil {
@@ -168,7 +169,7 @@ func FuzzSigningRequest(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if p := peerOf(c); !slices.Equal(p.Roles, []Role{Worker}) || p.token != "token-1" || strings.Contains(p.Name, "/") {
+		if p := mtls.PeerOf(c); !slices.Equal(p.Roles, []Role{Worker}) || p.Token != "token-1" || strings.Contains(p.Name, "/") {
 			t.Errorf("got %+v, want a worker of token-1 with a valid name", p)
 		}
 	})

@@ -14,6 +14,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/millrace/millrace/internal/mtls"
 )
 
 const (
@@ -70,9 +72,9 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 		if role == Coordinator || role == Monitor {
 			return "", fmt.Errorf("%ss can't use tokens: create a certificate (millrace certs)", role)
 		}
-		c.Subject.OrganizationalUnit[i] = promisePrefix + string(role)
+		c.Subject.OrganizationalUnit[i] = mtls.PromisePrefix + string(role)
 	}
-	c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, unitPrefix+string(Newcomer))
+	c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, mtls.RolePrefix+string(Newcomer))
 	setKeyUsage(c, nil)
 	signer, err := openIssuer(ca.Cert, ca.Key)
 	if err != nil {
@@ -174,11 +176,11 @@ func (t *Token) Addresses() Addresses { return t.addresses }
 
 // For checks that the token promises one of the roles.
 func (t *Token) For(roles ...Role) error {
-	promised := rolesIn(t.cert.Leaf, promisePrefix)
+	promised := mtls.RolesIn(t.cert.Leaf, mtls.PromisePrefix)
 	if slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(promised, r) }) {
 		return nil
 	}
-	return fmt.Errorf("the token %s is for a %s, but a %s token is needed", t.Name(), joinRoles(promised, " and "), joinRoles(roles, " or "))
+	return fmt.Errorf("the token %s is for a %s, but a %s token is needed", t.Name(), mtls.JoinRoles(promised, " and "), mtls.JoinRoles(roles, " or "))
 }
 
 // checkExpiry returns an error if the token has expired.

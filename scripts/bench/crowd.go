@@ -12,8 +12,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
@@ -125,13 +123,8 @@ func (f *fleet) dialer(pki, name string) (func() (*api.Client, error), error) {
 	if err != nil {
 		return nil, err
 	}
-	keeper, err := identity.Open(files)
-	if err != nil {
-		return nil, err
-	}
-	return func() (*api.Client, error) {
-		return api.Dial(f.server, grpc.WithTransportCredentials(keeper.ClientCredentials(identity.Coordinator)))
-	}, nil
+	tls := api.WithTLS(api.TLSFiles(files))
+	return func() (*api.Client, error) { return api.Dial(f.server, tls) }, nil
 }
 
 // timesOf are the times of small jobs that run one after the other for a while, in

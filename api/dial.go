@@ -1,0 +1,91 @@
+package api
+
+import (
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+
+	"github.com/millrace/millrace/internal/mtls"
+)
+
+// Keepalive pings detect a frozen coordinator, whose connections stay open.
+const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
+
+// Dial returns a client of the coordinator at addr ("host:port"). The client uses TLS if it gets
+// the option [WithTLS] or [WithPKI].
+//
+// Addr may list several coordinators of one cluster, separated by commas. Calls go to the
+// leader, and follow a failover. Dial doesn't connect, so a wrong address fails the first
+// call.
+func Dial(addr string, options ...DialOption) (*Client, error) {
+	all := []grpc.DialOption{
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(
+			grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
+	}
+	for _, option := range options {
+		if option.err != nil {
+			return nil, option.err
+		}
+		all = append(all, option.grpc...)
+	}
+	leader, err := newLeaderConn(addr, all)
+	if err != nil {
+		return nil, err
+	}
+	client := NewClient(leader)
+	client.leader = leader
+	return client, nil
+}
+
+// DialOption is an option of [Dial]. A later option overrides an earlier one.
+type DialOption struct {
+	grpc []grpc.DialOption
+	err  error // Dial returns it
+}
+
+// WithGRPC passes options to gRPC, such as an interceptor or a dialer.
+func WithGRPC(options ...grpc.DialOption) DialOption { return DialOption{grpc: options} }
+
+// TLSFiles holds the paths of the PEM files that mutual TLS needs. The command millrace certs
+// creates them.
+type TLSFiles struct {
+	// Cert is the client's certificate. Its roles decide which calls the client may make.
+	Cert string
+	// Key is the private key of Cert.
+	Key string
+	// CA holds the certificate authorities that the client trusts.
+	CA string
+}
+
+// WithTLS connects with mutual TLS. The client accepts a server whose certificate is signed by the
+// CA and has the role coordinator. It ignores the host names in that certificate.
+//
+// Dial fails with the code Invalid if the files can't be read or don't belong together. The client
+// reads them again for each new connection, so a renewed certificate needs no restart.
+func WithTLS(files TLSFiles) DialOption {
+	if files.Cert == "" || files.Key == "" || files.CA == "" {
+		return DialOption{err: Errorf(Invalid, "TLSFiles is incomplete: set Cert, Key and CA")}
+	}
+	keys, err := mtls.Files(files).Read()
+	if err != nil {
+		return DialOption{err: Errorf(Invalid, "%v", err)}
+	}
+	var lastValid atomic.Pointer[mtls.Keys]
+	lastValid.Store(keys)
+	reload := func() *mtls.Keys {
+		if keys, err := mtls.Files(files).Read(); err == nil { // a renewal may have replaced only one file so far
+			lastValid.Store(keys)
+		}
+		return lastValid.Load()
+	}
+	return WithGRPC(grpc.WithTransportCredentials(mtls.ClientCredentials(mtls.ClientConfig(reload, mtls.Coordinator))))
+}
+
+// WithPKI is [WithTLS] for a key folder that millrace certs has created. It uses the files ca.crt,
+// NAME.crt and NAME.key. Every such folder has the names "client" and "operator".
+func WithPKI(folder, name string) DialOption { return WithTLS(TLSFiles(mtls.FilesIn(folder, name))) }

@@ -1,0 +1,99 @@
+package api_test
+
+import (
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/identity"
+)
+
+// submit dials addr, submits a job, and returns the name of the job's owner.
+func submit(t *testing.T, addr string, options ...api.DialOption) (user string, err error) {
+	t.Helper()
+	client, err := api.Dial(addr, options...)
+	if err != nil {
+		return "", err
+	}
+	defer client.Close()
+	job, err := client.Submit(t.Context(), &pb.JobSpec{
+		Source: &pb.Source{Records: []string{"mill"}},
+		Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
+	}, "")
+	return job.GetUser(), err
+}
+
+// serve starts a gRPC server without services, and returns its address.
+func serve(t *testing.T, options ...grpc.ServerOption) string {
+	listener, server := must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer(options...)
+	go server.Serve(listener)
+	t.Cleanup(server.Stop)
+	return listener.Addr().String()
+}
+
+func TestTLSAcceptsOnlyACoordinatorOfTheCA(t *testing.T) {
+	addr, keys, stop := startCoordinatorWithTLS()
+	defer stop()
+	otherKeys := t.TempDir()
+	check(identity.MakeCA(otherKeys, time.Hour))
+	issue(otherKeys, identity.Client)
+	// A check of the host name would accept this server.
+	worker := must(identity.Issue(keys, "impostor", []identity.Role{identity.Worker}, []string{"127.0.0.1"}, time.Hour))
+	impostor := serve(t, grpc.Creds(must(identity.Open(worker)).ServerCredentials()))
+
+	if user, err := submit(t, addr, api.WithPKI(keys, "client")); err != nil || user != "client" {
+		t.Errorf("got the user %q and the error %v", user, err)
+	}
+	for _, test := range []struct {
+		addr   string
+		option api.DialOption
+		want   string
+	}{
+		{impostor, api.WithPKI(keys, "client"), "needs the role coordinator"},
+		{addr, api.WithPKI(otherKeys, "client"), "not by a CA in " + otherKeys},
+		{serve(t), api.WithPKI(keys, "client"), "does not use TLS"},
+		{addr, api.WithGRPC(), "this server wants TLS"},
+	} {
+		if _, err := submit(t, test.addr, test.option); err == nil || !strings.Contains(err.Error(), test.want) {
+			t.Errorf("got %v, want %q", err, test.want)
+		}
+	}
+}
+
+func TestDialReportsUnusableTLSFiles(t *testing.T) {
+	keys := t.TempDir()
+	check(identity.MakeCA(keys, time.Hour))
+	client, operator := issue(keys, identity.Client), issue(keys, identity.Operator)
+	for want, option := range map[string]api.DialOption{
+		"set Cert, Key and CA":       api.WithTLS(api.TLSFiles{CA: client.CA}),
+		"nobody.crt":                 api.WithPKI(keys, "nobody"),
+		"private key does not match": api.WithTLS(api.TLSFiles{Cert: client.Cert, Key: operator.Key, CA: client.CA}),
+	} {
+		if _, err := api.Dial("127.0.0.1:1", option); api.CodeOf(err) != api.Invalid || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want the code Invalid and %q", err, want)
+		}
+	}
+}
+
+func TestNewConnectionsUseARenewedCertificate(t *testing.T) {
+	addr, keys, stop := startCoordinatorWithTLS()
+	defer stop()
+	option := api.WithPKI(keys, "client")
+	renewed := issue(keys, identity.Operator)
+
+	check(os.Rename(renewed.Cert, filepath.Join(keys, "client.crt")))
+	if user, err := submit(t, addr, option); err != nil || user != "client" {
+		t.Errorf("with a new certificate and the old key: got the user %q and the error %v", user, err)
+	}
+	check(os.Rename(renewed.Key, filepath.Join(keys, "client.key")))
+	if user, err := submit(t, addr, option); err != nil || user != "operator" {
+		t.Errorf("with both files renewed: got the user %q and the error %v", user, err)
+	}
+}

@@ -1,0 +1,113 @@
+package mtls
+
+import (
+	"crypto/x509"
+	"slices"
+	"strings"
+)
+
+// Role is a set of permissions that a certificate grants.
+type Role string
+
+// The roles.
+const (
+	// Worker leases batches and serves outputs.
+	Worker Role = "worker"
+	// Client submits jobs, follows them and reads results.
+	Client Role = "client"
+	// Operator may do what a client may, with all jobs. It also drains workers, creates
+	// tokens and bans names.
+	Operator Role = "operator"
+	// Coordinator serves clients and workers.
+	Coordinator Role = "coordinator"
+	// Monitor only reads metrics.
+	Monitor Role = "monitor"
+	// Newcomer is the role of a token. It only permits requesting a certificate with the
+	// token's promised roles.
+	Newcomer Role = "newcomer"
+)
+
+// Roles returns the roles of regular certificates: all but Newcomer.
+func Roles() []Role { return []Role{Worker, Client, Operator, Coordinator, Monitor} }
+
+// Prefixes of the organizational units that Millrace reads. Other units, which a company's own
+// CA may add, are ignored.
+const (
+	RolePrefix    = "millrace:"         // a role
+	GroupPrefix   = "millrace-group:"   // a group
+	PromisePrefix = "millrace-promise:" // in a token: a role of the certificate that it is exchanged for
+	TokenPrefix   = "millrace-token:"   // the token that a certificate was issued for
+)
+
+// Peer is the authenticated identity of the other end of a connection.
+type Peer struct {
+	// Name is the certificate's common name.
+	Name string
+	// Roles are the roles that the certificate grants.
+	Roles []Role
+	// Groups are the peer's groups. Members of a group share their jobs.
+	Groups []string
+	// Token is the name of the token that the peer joined with, or empty.
+	Token string
+}
+
+// Has reports whether the peer has any of the roles.
+func (p Peer) Has(roles ...Role) bool {
+	return slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(p.Roles, r) })
+}
+
+// Names are the names under which the peer can be banned: its own, and that of the
+// token with which it joined.
+func (p Peer) Names() []string {
+	if p.Token == "" {
+		return []string{p.Name}
+	}
+	return []string{p.Name, p.Token}
+}
+
+// DescribeRoles formats the peer's roles for an error message.
+func (p Peer) DescribeRoles() string {
+	if len(p.Roles) == 0 {
+		return "no role (no organizational unit " + RolePrefix + "ROLE)"
+	}
+	return "the role " + JoinRoles(p.Roles, " and ")
+}
+
+// JoinRoles formats roles with a separator between them.
+func JoinRoles(roles []Role, separator string) string {
+	names := make([]string, len(roles))
+	for i, r := range roles {
+		names[i] = string(r)
+	}
+	return strings.Join(names, separator)
+}
+
+// PeerOf returns the identity that a certificate states. It doesn't verify the certificate.
+func PeerOf(c *x509.Certificate) Peer {
+	p := Peer{Name: c.Subject.CommonName, Roles: RolesIn(c, RolePrefix), Groups: unitsIn(c, GroupPrefix)}
+	if tokens := unitsIn(c, TokenPrefix); len(tokens) > 0 {
+		p.Token = tokens[0]
+	}
+	return p
+}
+
+// unitsIn returns the organizational units that have a prefix, with the prefix removed.
+func unitsIn(c *x509.Certificate, prefix string) (units []string) {
+	for _, unit := range c.Subject.OrganizationalUnit {
+		if rest, ok := strings.CutPrefix(unit, prefix); ok && rest != "" {
+			units = append(units, rest)
+		}
+	}
+	return units
+}
+
+// RolesIn returns the roles that the units with a prefix name, in a fixed order.
+func RolesIn(c *x509.Certificate, prefix string) (roles []Role) {
+	units := unitsIn(c, prefix)
+	for _, role := range append(Roles(), Newcomer) {
+		if slices.Contains(units, string(role)) {
+			roles = append(roles, role)
+		}
+	}
+	return roles
+}

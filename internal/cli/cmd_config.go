@@ -30,7 +30,7 @@ func (a *app) loadSettings(cmd *cobra.Command) error {
 			return &exitError{statusUsage, err}
 		}
 	}
-	if a.settings, err = settings.Settle(cmd, os.LookupEnv, a.file); err != nil {
+	if a.settings, err = settings.Resolve(cmd, os.LookupEnv, a.file); err != nil {
 		return &exitError{statusUsage, err}
 	}
 	return a.setLevel(cmd.Name())
@@ -145,7 +145,7 @@ func inForce(command string, c configured, settled []settings.Setting) ([]settin
 func (a *app) tellAllSettings(all []configured) error {
 	var list []settingJSON
 	for _, c := range all {
-		settled, err := settings.Settle(c.cmd, os.LookupEnv, a.file)
+		settled, err := settings.Resolve(c.cmd, os.LookupEnv, a.file)
 		if err != nil {
 			return &exitError{statusUsage, err}
 		}
@@ -168,7 +168,7 @@ func (a *app) tellSettings(list []settingJSON, err error) error {
 	}
 	file := a.configFile
 	if file == "" {
-		file = "none; looked for " + strings.Join(settings.UsualPaths(os.LookupEnv), ", ")
+		file = "none; looked for " + strings.Join(settings.SearchPaths(os.LookupEnv), ", ")
 	}
 	if err := a.print("config file: %s\n\n", file); err != nil {
 		return err

@@ -20,29 +20,28 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// MaxFileBytes is the largest config file that is read.
+// MaxFileBytes is the size limit of a config file.
 const MaxFileBytes = 1 << 20
 
-// File is a config file: settings by the names of their flags, at the top for
-// all commands, or under the name of one.
+// File is a parsed config file. Its keys are flag names. A key at the top level applies to all
+// commands, and a key in a command's section applies only to that command.
 type File struct {
-	// Path is where it was read.
+	// Path is the file's path.
 	Path string
 
-	fields map[string]map[string]*field // by section, "" for the top, and name
+	fields map[string]map[string]*field // by section and name; the top level is the section ""
 	faults api.Faults
 }
 
-// field is what a file says of one setting.
+// field is one setting in the config file, with its position.
 type field struct {
-	texts        []string // several only of a list
+	texts        []string // one entry, unless list is true
 	list         bool
 	line, column int
 }
 
-// Read reads a config file. The error is all that is wrong with it at once, each
-// with its place: cmds are the commands whose settings it may have. They take on
-// what the file says, and so must not be run afterwards.
+// Read reads a config file, and checks it against the settings of cmds. The error lists every problem
+// with its position. The check sets the flags of cmds, so the caller must not run them afterwards.
 func Read(path string, cmds []*cobra.Command) (*File, error) {
 	data, err := readAtMost(path, MaxFileBytes)
 	if err != nil {
@@ -60,20 +59,21 @@ func Read(path string, cmds []*cobra.Command) (*File, error) {
 	return nil, f.faults
 }
 
-func readAtMost(path string, most int64) ([]byte, error) {
+func readAtMost(path string, limit int64) ([]byte, error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return nil, err
 	}
 	defer file.Close()
-	data, err := io.ReadAll(io.LimitReader(file, most+1))
-	if err == nil && int64(len(data)) > most {
-		err = fmt.Errorf("%s has more than %d bytes", path, most)
+	data, err := io.ReadAll(io.LimitReader(file, limit+1))
+	if err == nil && int64(len(data)) > limit {
+		err = fmt.Errorf("%s has more than %d bytes", path, limit)
 	}
 	return data, err
 }
 
-// sectionsOf are the names of the commands that have settings of their own.
+// sectionsOf returns the names of the commands that have settings. Each may have a section in the
+// file.
 func sectionsOf(cmds []*cobra.Command) []string {
 	var names []string
 	for _, cmd := range cmds {
@@ -84,7 +84,8 @@ func sectionsOf(cmds []*cobra.Command) []string {
 	return names
 }
 
-// find is what a file says of a setting; nil for nothing.
+// find returns a setting from the command's section or else from the top level. It returns nil if the
+// file doesn't set it.
 func (f *File) find(section, name string) *field {
 	if f == nil {
 		return nil
@@ -95,14 +96,14 @@ func (f *File) find(section, name string) *field {
 	return f.fields[""][name]
 }
 
-// give sets a flag, and nothing of what it was set to before stays.
-func (f *field) give(flag *pflag.Flag) error {
+// applyTo sets a flag to the field's value. A list or a map loses its earlier entries.
+func (f *field) applyTo(flag *pflag.Flag) error {
 	v, ours := flag.Value.(*value)
 	switch {
-	case f.list && !(ours && v.many):
-		return errors.New("expected one value, not a list")
-	case ours && v.many:
+	case ours && v.reset != nil:
 		v.reset()
+	case f.list:
+		return errors.New("expected one value, not a list")
 	}
 	for _, text := range f.texts {
 		if err := flag.Value.Set(text); err != nil {
@@ -112,7 +113,7 @@ func (f *field) give(flag *pflag.Flag) error {
 	return nil
 }
 
-// check tries each field on the commands that it is for.
+// check validates each field by applying it to its flag.
 func (f *File) check(cmds []*cobra.Command) {
 	known := map[string]map[string]*pflag.Flag{"": {}}
 	for _, cmd := range cmds {
@@ -138,7 +139,7 @@ func (f *File) checkField(section, name string, found *field, known map[string]m
 	case flag == nil:
 		f.fault(found, path, "is not a setting", api.DidYouMean(name, slices.Sorted(maps.Keys(known[section])), "millrace config lists all settings"))
 	default:
-		if err := found.give(flag); err != nil {
+		if err := found.applyTo(flag); err != nil {
 			f.fault(found, path, "can't be used", err.Error())
 		}
 	}
@@ -150,28 +151,28 @@ func (f *File) fault(at *field, path, problem, meant string) {
 	})
 }
 
-// parse reads the file's fields. An empty file has none.
+// parse reads the fields from YAML. An empty file is valid.
 func (f *File) parse(data []byte, sections []string) {
 	defer func() {
-		if recover() != nil { // the parser's own bug; the file is odd
+		if recover() != nil { // the YAML library panics on some malformed input
 			f.fault(&field{line: 1, column: 1}, "the file", "can't be read as YAML", "simplify it")
 		}
 	}()
 	file, err := parser.ParseBytes(bytes.TrimPrefix(data, []byte("\xef\xbb\xbf")), 0, parser.AllowDuplicateMapKey())
 	if err != nil {
-		f.syntax(err)
+		f.syntaxFault(err)
 		return
 	}
 	for _, doc := range file.Docs {
 		switch doc.Body.(type) {
 		case nil, *ast.CommentGroupNode, *ast.NullNode:
 		default:
-			f.section("", doc.Body, sections)
+			f.parseSection("", doc.Body, sections)
 		}
 	}
 }
 
-func (f *File) syntax(err error) {
+func (f *File) syntaxFault(err error) {
 	at, problem := &field{line: 1, column: 1}, err.Error()
 	if e, ok := err.(yaml.Error); ok {
 		problem = e.GetMessage()
@@ -182,28 +183,28 @@ func (f *File) syntax(err error) {
 	f.fault(at, "the file", "can't be read as YAML", problem)
 }
 
-// section reads the fields of the top, or of one command.
-func (f *File) section(section string, node ast.Node, sections []string) {
+// parseSection reads the fields of a command's section, or of the top level if section is empty.
+func (f *File) parseSection(section string, node ast.Node, sections []string) {
 	fields, ok := pairsOf(node)
 	if !ok {
-		f.fault(placed(node), cmp.Or(section, "the file"), "has no fields", "expected names with values, such as slots: 4")
+		f.fault(fieldAt(node), cmp.Or(section, "the file"), "has no fields", "expected names with values, such as slots: 4")
 		return
 	}
 	if f.fields[section] == nil {
 		f.fields[section] = map[string]*field{}
 	}
 	for _, pair := range fields {
-		name := textOf(pair.Key)
+		name := keyName(pair.Key)
 		if section == "" && slices.Contains(sections, name) {
-			f.section(name, pair.Value, nil)
+			f.parseSection(name, pair.Value, nil)
 			continue
 		}
-		f.field(section, name, pair)
+		f.parseField(section, name, pair)
 	}
 }
 
-func (f *File) field(section, name string, pair *ast.MappingValueNode) {
-	found := placed(pair.Key)
+func (f *File) parseField(section, name string, pair *ast.MappingValueNode) {
+	found := fieldAt(pair.Key)
 	path := strings.TrimPrefix(section+"."+name, ".")
 	if before := f.fields[section][name]; before != nil {
 		f.fault(found, path, "appears twice", fmt.Sprintf("it is already set in line %d", before.line))

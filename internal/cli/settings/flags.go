@@ -14,15 +14,15 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// Flags adds settings to the flags of a command. Each writes to the variable
-// that it is given, which holds the default.
+// Flags adds settings to a command's flags. Each method takes a pointer to the variable that receives
+// the value. The variable's initial value is the default, unless a defaultText describes one that is
+// computed later (see Mark).
 type Flags struct{ *pflag.FlagSet }
 
-// value is the value of a setting: text that parse must accept.
+// value implements pflag.Value with functions.
 type value struct {
 	kind  string
-	many  bool   // it takes several texts, one after the other
-	reset func() // forgets those; nil where there is only one
+	reset func() // empties a list or a map; nil for a single value
 	show  func() string
 	parse func(string) error
 }
@@ -44,9 +44,8 @@ func Func(kind string, parse func(string) error) pflag.Value {
 	}}
 }
 
-// add adds a setting whose text becomes a T. otherwise says what its default is,
-// where it is found later.
-func add[T any](f Flags, to *T, name, kind, otherwise, usage string, parse func(string) (T, error), show func(T) string) *pflag.Flag {
+// add adds a setting of type T. The functions parse and show convert it from and to text.
+func add[T any](f Flags, to *T, name, kind, defaultText, usage string, parse func(string) (T, error), show func(T) string) *pflag.Flag {
 	v := &value{kind: kind, show: func() string { return show(*to) }}
 	v.parse = func(s string) error {
 		parsed, err := parse(s)
@@ -55,29 +54,29 @@ func add[T any](f Flags, to *T, name, kind, otherwise, usage string, parse func(
 		}
 		return err
 	}
-	if otherwise != "" {
-		usage += " (default: " + otherwise + ")"
+	if defaultText != "" {
+		usage += " (default: " + defaultText + ")"
 	}
 	flag := f.VarPF(v, name, "", usage)
-	Mark(flag, otherwise)
+	Mark(flag, defaultText)
 	return flag
 }
 
-// Text adds a setting that is text of a kind.
-func (f Flags) Text(to *string, name, kind, otherwise, usage string) {
-	add(f, to, name, kind, otherwise, usage, func(s string) (string, error) { return s, nil },
+// Text adds a string setting. The help shows kind as the placeholder for the value.
+func (f Flags) Text(to *string, name, kind, defaultText, usage string) {
+	add(f, to, name, kind, defaultText, usage, func(s string) (string, error) { return s, nil },
 		func(s string) string { return s })
 }
 
-// Secret adds a setting that is text, and is never shown.
+// Secret adds a string setting whose value is displayed as asterisks.
 func (f Flags) Secret(to *string, name, kind, usage string) {
 	add(f, to, name, kind, "", usage, func(s string) (string, error) { return s, nil },
 		func(s string) string { return strings.Repeat("*", min(len(s), 3)) })
 }
 
-// Choice adds a setting that is one of a few words.
-func (f Flags) Choice(to *string, name, otherwise, usage string, words ...string) {
-	add(f, to, name, "name", otherwise, usage+": "+strings.Join(words, ", "), func(s string) (string, error) {
+// Choice adds a setting that must be one of the given words.
+func (f Flags) Choice(to *string, name, defaultText, usage string, words ...string) {
+	add(f, to, name, "name", defaultText, usage+": "+strings.Join(words, ", "), func(s string) (string, error) {
 		if !slices.Contains(words, s) {
 			return "", fmt.Errorf("%q is not one of %s", s, strings.Join(words, ", "))
 		}
@@ -85,50 +84,50 @@ func (f Flags) Choice(to *string, name, otherwise, usage string, words ...string
 	}, func(s string) string { return s })
 }
 
-// Duration adds a setting that is a time, from least on.
-func (f Flags) Duration(to *time.Duration, name, otherwise string, least time.Duration, usage string) {
-	add(f, to, name, "time", otherwise, usage, Time(least), showTime(otherwise))
+// Duration adds a duration setting with a minimum.
+func (f Flags) Duration(to *time.Duration, name, defaultText string, minimum time.Duration, usage string) {
+	add(f, to, name, "time", defaultText, usage, Time(minimum), showTime(defaultText))
 }
 
-// Time reads times from least on.
-func Time(least time.Duration) func(string) (time.Duration, error) {
+// Time returns a parser for durations that rejects values below the minimum.
+func Time(minimum time.Duration) func(string) (time.Duration, error) {
 	return func(s string) (time.Duration, error) {
 		d, err := api.ParseDuration(s)
-		if err == nil && d < least {
-			err = fmt.Errorf("%s is too short: use at least %s", s, api.FormatDuration(least))
+		if err == nil && d < minimum {
+			err = fmt.Errorf("%s is too short: use at least %s", s, api.FormatDuration(minimum))
 		}
 		return d, err
 	}
 }
 
-// showTime writes a time as the job file does. Nothing is shown for a default
-// that is found later.
-func showTime(otherwise string) func(time.Duration) string {
+// showTime returns a formatter for durations, in the job file's syntax. It formats zero as "" if the
+// default is computed later.
+func showTime(defaultText string) func(time.Duration) string {
 	return func(d time.Duration) string {
-		if d == 0 && otherwise != "" {
+		if d == 0 && defaultText != "" {
 			return ""
 		}
 		return api.FormatDuration(d)
 	}
 }
 
-// Bytes adds a setting that is a size, from least on.
-func (f Flags) Bytes(to *int64, name, otherwise string, least int64, usage string) {
-	add(f, to, name, "size", otherwise, usage, func(s string) (int64, error) {
+// Bytes adds a size setting with a minimum.
+func (f Flags) Bytes(to *int64, name, defaultText string, minimum int64, usage string) {
+	add(f, to, name, "size", defaultText, usage, func(s string) (int64, error) {
 		n, err := api.ParseBytes(s)
-		if err == nil && n < least {
-			err = fmt.Errorf("%s is too small: use at least %s", s, showBytes(least))
+		if err == nil && n < minimum {
+			err = fmt.Errorf("%s is too small: use at least %s", s, showBytes(minimum))
 		}
 		return n, err
 	}, func(n int64) string {
-		if n == 0 && otherwise != "" {
+		if n == 0 && defaultText != "" {
 			return ""
 		}
 		return showBytes(n)
 	})
 }
 
-// showBytes writes a size in the largest binary unit that fits it exactly.
+// showBytes formats a size in the largest binary unit that divides it.
 func showBytes(n int64) string {
 	units := []string{"", "KiB", "MiB", "GiB", "TiB"}
 	i := 0
@@ -138,23 +137,23 @@ func showBytes(n int64) string {
 	return strconv.FormatInt(n, 10) + units[i]
 }
 
-// Count adds a setting that is a whole number, from least on.
-func (f Flags) Count(to *int, name, otherwise string, least int, usage string) {
-	add(f, to, name, "N", otherwise, usage, func(s string) (int, error) {
+// Count adds an integer setting with a minimum.
+func (f Flags) Count(to *int, name, defaultText string, minimum int, usage string) {
+	add(f, to, name, "N", defaultText, usage, func(s string) (int, error) {
 		n, err := strconv.Atoi(s)
-		if err != nil || n < least {
-			return 0, fmt.Errorf("%q is not a whole number, %d or more", s, least)
+		if err != nil || n < minimum {
+			return 0, fmt.Errorf("%q is not a whole number, %d or more", s, minimum)
 		}
 		return n, nil
 	}, func(n int) string {
-		if n == 0 && otherwise != "" {
+		if n == 0 && defaultText != "" {
 			return ""
 		}
 		return strconv.Itoa(n)
 	})
 }
 
-// Switch adds a setting that is on or off; as a flag it needs no value.
+// Switch adds a boolean setting. Its flag needs no value.
 func (f Flags) Switch(to *bool, name, usage string) {
 	flag := add(f, to, name, "bool", "", usage, func(s string) (bool, error) {
 		b, err := strconv.ParseBool(s)
@@ -166,28 +165,28 @@ func (f Flags) Switch(to *bool, name, usage string) {
 	flag.NoOptDefVal = "true"
 }
 
-// List adds a setting of several texts.
-func (f Flags) List(to *[]string, name, kind, otherwise, usage string) {
+// List adds a setting that is a list of strings.
+func (f Flags) List(to *[]string, name, kind, defaultText, usage string) {
 	given := false
-	flag := add(f, to, name, kind, otherwise, usage, func(s string) ([]string, error) {
-		texts, err := split(s)
+	flag := add(f, to, name, kind, defaultText, usage, func(s string) ([]string, error) {
+		texts, err := splitList(s)
 		if err != nil {
 			return nil, err
 		}
 		before := *to
 		if !given {
-			before, given = nil, true // a default, which is replaced
+			before, given = nil, true // the first value replaces the default
 		}
 		return append(before, texts...), nil
-	}, joined)
-	v := flag.Value.(*value)
-	v.many, v.reset = true, func() { given = false }
+	}, joinList)
+	flag.Value.(*value).reset = func() { given = false }
 }
 
-// Pairs adds a setting of texts by name, NAME=VALUE each. check may refuse one.
+// Pairs adds a setting that is a map, given as NAME=VALUE pairs. If check is not nil, it validates
+// each pair.
 func (f Flags) Pairs(to *map[string]string, name, kind, usage string, check func(name, value string) error) {
 	flag := add(f, to, name, kind, "", usage, func(s string) (map[string]string, error) {
-		texts, err := split(s)
+		texts, err := splitList(s)
 		if err != nil {
 			return nil, err
 		}
@@ -211,13 +210,12 @@ func (f Flags) Pairs(to *map[string]string, name, kind, usage string, check func
 			all[key] = v
 		}
 		return all, nil
-	}, func(all map[string]string) string { return joined(pairs(all)) })
-	v := flag.Value.(*value)
-	v.many, v.reset = true, func() { *to = nil }
+	}, func(all map[string]string) string { return joinList(formatPairs(all)) })
+	flag.Value.(*value).reset = func() { *to = nil }
 }
 
-// pairs are texts by name as NAME=VALUE, in order.
-func pairs(all map[string]string) []string {
+// formatPairs returns a map's entries as NAME=VALUE, sorted by name.
+func formatPairs(all map[string]string) []string {
 	texts := make([]string, 0, len(all))
 	for _, key := range slices.Sorted(maps.Keys(all)) {
 		texts = append(texts, key+"="+all[key])
@@ -225,8 +223,8 @@ func pairs(all map[string]string) []string {
 	return texts
 }
 
-// split takes a list apart at its commas. A value that has one is in quotes.
-func split(s string) ([]string, error) {
+// splitList splits a comma-separated list. As in CSV, a value that contains a comma is quoted.
+func splitList(s string) ([]string, error) {
 	if s == "" {
 		return nil, nil
 	}
@@ -237,8 +235,8 @@ func split(s string) ([]string, error) {
 	return texts, nil
 }
 
-// joined is a list as split takes it apart.
-func joined(texts []string) string {
+// joinList is the inverse of splitList.
+func joinList(texts []string) string {
 	if len(texts) == 0 {
 		return ""
 	}

@@ -1,19 +1,16 @@
-// Package settings finds which settings of a command are in force. Where a
-// setting may come from, in which order, how its text becomes a value, and how
-// what is wrong with it is told is decided here, for all settings alike. Which
-// settings there are, and what they do, is not.
+// Package settings resolves a command's settings. It decides where a value can come from, which
+// source wins, and how values are parsed and errors reported. The commands define the settings.
 //
-// A setting is a flag that is marked as one. It comes from the first of these
-// that says anything:
+// A setting is a flag that is marked as one. Its value comes from the first source that has one:
 //
 //  1. the flag, --keep-for 2h
 //  2. the environment, MILLRACE_KEEP_FOR=2h
 //  3. the config file, under the command's name: `coordinator: {keep-for: 2h}`
-//  4. the config file, at its top: `keep-for: 2h`
+//  4. the config file, at the top level: `keep-for: 2h`
 //  5. the default
 //
-// A list is the flag again and again, or its values with commas between them; in
-// the file it may be a list, and pairs may be fields.
+// For a list, repeat the flag or separate the values with commas. The config file also accepts a
+// YAML list, and a YAML mapping for NAME=VALUE pairs.
 package settings
 
 import (
@@ -27,10 +24,10 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Prefix begins the names of all settings in the environment.
+// Prefix starts the name of each setting's environment variable.
 const Prefix = "MILLRACE_"
 
-// The kinds of origin.
+// The values of Setting.Origin.
 const (
 	FromFlag        = "flag"
 	FromEnvironment = "environment"
@@ -38,90 +35,88 @@ const (
 	FromDefault     = "default"
 )
 
-// Setting is a setting as it is in force.
+// Setting is a setting's effective value, and its source.
 type Setting struct {
-	// Name is the name of its flag, and of its field in the config file.
+	// Name is the name of the flag, and the key in the config file.
 	Name string
-	// Environment is the name of its variable.
-	Environment string
-	// Value is the value as text, of a default that is found later what it will
-	// be.
+	// Value is the value as text. For a default that is computed later, it is a description.
 	Value string
-	// Origin is where the value comes from, one of the kinds above.
+	// Origin is the kind of source, such as FromFlag.
 	Origin string
-	// Where is the variable or the place in the file; empty for others.
+	// Where is the environment variable, or the config file and line. It is empty for other origins.
 	Where string
 }
 
-// Variable is the name of a setting in the environment.
+// Variable returns the name of a setting's environment variable.
 func Variable(name string) string {
 	return Prefix + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
 }
 
-// marked is the annotation of a flag that is a setting.
-const marked = "millrace_setting"
+// annotation is the key of the flag annotation that marks a setting.
+const annotation = "millrace_setting"
 
-// Mark makes a flag a setting. Where its default is not the flag's own value but
-// found later, otherwise says in words what it will be.
-func Mark(flag *pflag.Flag, otherwise string) {
+// Mark makes a flag a setting. If the default is computed later, defaultText describes it, as in "all
+// cores". Otherwise defaultText is empty.
+func Mark(flag *pflag.Flag, defaultText string) {
 	if flag.Annotations == nil {
 		flag.Annotations = map[string][]string{}
 	}
-	flag.Annotations[marked] = []string{otherwise}
+	flag.Annotations[annotation] = []string{defaultText}
 }
 
-// Is says whether a flag is a setting.
-func Is(flag *pflag.Flag) bool { return flag.Annotations[marked] != nil }
+// isSetting reports whether a flag is a setting.
+func isSetting(flag *pflag.Flag) bool { return flag.Annotations[annotation] != nil }
 
-// Default is the default of a setting as people read it.
+// Default returns a setting's default, or its description, for display.
 func Default(flag *pflag.Flag) string {
-	if otherwise := flag.Annotations[marked]; len(otherwise) > 0 && otherwise[0] != "" {
-		return otherwise[0]
+	if defaultText := flag.Annotations[annotation]; len(defaultText) > 0 && defaultText[0] != "" {
+		return defaultText[0]
 	}
 	return flag.DefValue
 }
 
-// Of is the settings of a command, in the order of its flags.
+// Of returns a command's settings: its own first, and then the inherited ones.
 func Of(cmd *cobra.Command) []*pflag.Flag {
 	var all []*pflag.Flag
-	gather := func(flag *pflag.Flag) {
-		if Is(flag) {
+	collect := func(flag *pflag.Flag) {
+		if isSetting(flag) {
 			all = append(all, flag)
 		}
 	}
-	cmd.NonInheritedFlags().VisitAll(gather)
-	cmd.InheritedFlags().VisitAll(gather)
+	cmd.NonInheritedFlags().VisitAll(collect)
+	cmd.InheritedFlags().VisitAll(collect)
 	return all
 }
 
-// Settle gives each setting of a command that was not given as a flag the value
-// that environment or file have for it, and tells where each comes from. The
-// error names all that is wrong at once. A nil file has nothing.
-func Settle(cmd *cobra.Command, lookup func(string) (string, bool), file *File) ([]Setting, error) {
+// Resolve sets each of the command's settings that has no flag on the command line, from the
+// environment or the config file. It returns all settings with their origins. The error lists every
+// invalid value. The file may be nil.
+func Resolve(cmd *cobra.Command, lookup func(string) (string, bool), file *File) ([]Setting, error) {
 	var all []Setting
-	var faults []error
+	var errs []error
 	for _, flag := range Of(cmd) {
-		setting, err := settle(flag, cmd.Name(), lookup, file)
-		all, faults = append(all, setting), append(faults, err)
+		setting, err := resolve(flag, cmd.Name(), lookup, file)
+		all, errs = append(all, setting), append(errs, err)
 	}
-	return all, errors.Join(faults...)
+	return all, errors.Join(errs...)
 }
 
-func settle(flag *pflag.Flag, section string, lookup func(string) (string, bool), file *File) (Setting, error) {
-	s := Setting{Name: flag.Name, Environment: Variable(flag.Name), Origin: FromDefault, Value: Default(flag)}
-	text, _ := lookup(s.Environment) // an empty one is as none
+func resolve(flag *pflag.Flag, section string, lookup func(string) (string, bool), file *File) (Setting, error) {
+	s := Setting{Name: flag.Name, Origin: FromDefault, Value: Default(flag)}
+	variable := Variable(flag.Name)
+	text, _ := lookup(variable) // an empty variable counts as unset
 	found := file.find(section, flag.Name)
 	switch {
 	case flag.Changed:
 		s.Origin = FromFlag
 	case text != "":
-		s.Origin, s.Where = FromEnvironment, s.Environment
+		s.Origin, s.Where = FromEnvironment, variable
 		if err := flag.Value.Set(text); err != nil {
-			return s, fmt.Errorf("%s: %w", s.Environment, err)
+			return s, fmt.Errorf("%s: %w", variable, err)
 		}
 	case found != nil:
 		s.Origin, s.Where = FromFile, fmt.Sprintf("%s:%d", file.Path, found.line)
-		if err := found.give(flag); err != nil {
+		if err := found.applyTo(flag); err != nil {
 			return s, fmt.Errorf("%s: %s: %w", s.Where, flag.Name, err)
 		}
 	default:
@@ -131,13 +126,13 @@ func settle(flag *pflag.Flag, section string, lookup func(string) (string, bool)
 	return s, nil
 }
 
-// Path is the config file to read: the one that was named, or else the first of
-// the usual ones that exists. It is empty when there is none.
+// Path returns the config file to read: named if it is not empty, and otherwise the first of
+// SearchPaths that exists. It returns "" if there is none.
 func Path(named string, lookup func(string) (string, bool)) string {
 	if named != "" {
 		return named
 	}
-	for _, path := range UsualPaths(lookup) {
+	for _, path := range SearchPaths(lookup) {
 		if _, err := os.Stat(path); err == nil {
 			return path
 		}
@@ -145,8 +140,8 @@ func Path(named string, lookup func(string) (string, bool)) string {
 	return ""
 }
 
-// UsualPaths are where a config file is looked for, in this order.
-func UsualPaths(lookup func(string) (string, bool)) []string {
+// SearchPaths returns the default locations of the config file, in the order in which they are tried.
+func SearchPaths(lookup func(string) (string, bool)) []string {
 	var paths []string
 	if folder, ok := lookup("XDG_CONFIG_HOME"); ok && filepath.IsAbs(folder) {
 		paths = append(paths, filepath.Join(folder, "millrace", "config.yaml"))

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// knobs are settings of every kind.
-type knobs struct {
+// options has a setting of every kind.
+type options struct {
 	listen  string
 	level   string
 	keep    time.Duration
@@ -24,35 +24,35 @@ type knobs struct {
 	open    bool
 	join    []string
 	labels  map[string]string
-	private string // no setting
+	private string // a flag that is not a setting
 }
 
-// command makes a command `worker` below a root that has a setting for all.
-func command(t *testing.T) (*cobra.Command, *knobs) {
+// command returns a subcommand named worker. It inherits the setting --log from its root.
+func command(t *testing.T) (*cobra.Command, *options) {
 	t.Helper()
-	k := &knobs{listen: "here:1", level: "warn", keep: time.Hour, join: []string{"first:1"}}
+	o := &options{listen: "here:1", level: "warn", keep: time.Hour, join: []string{"first:1"}}
 	root := &cobra.Command{Use: "root"}
-	Flags{root.PersistentFlags()}.Choice(&k.level, "log", "", "the level", "warn", "info")
+	Flags{root.PersistentFlags()}.Choice(&o.level, "log", "", "the level", "warn", "info")
 	cmd := &cobra.Command{Use: "worker", RunE: func(*cobra.Command, []string) error { return nil }}
 	f := Flags{cmd.Flags()}
-	f.Text(&k.listen, "listen", "host:port", "", "where")
-	f.Duration(&k.keep, "keep-for", "", time.Second, "how long")
-	f.Bytes(&k.memory, "max-memory", "what is free", 1<<20, "how much")
-	f.Count(&k.slots, "slots", "all cores", 1, "how many")
-	f.Switch(&k.open, "insecure", "let in")
-	f.List(&k.join, "join", "host:port", "", "whom")
-	f.Pairs(&k.labels, "label", "name=value", "what", func(name, _ string) error {
+	f.Text(&o.listen, "listen", "host:port", "", "where")
+	f.Duration(&o.keep, "keep-for", "", time.Second, "how long")
+	f.Bytes(&o.memory, "max-memory", "what is free", 1<<20, "how much")
+	f.Count(&o.slots, "slots", "all cores", 1, "how many")
+	f.Switch(&o.open, "insecure", "let in")
+	f.List(&o.join, "join", "host:port", "", "whom")
+	f.Pairs(&o.labels, "label", "name=value", "what", func(name, _ string) error {
 		if name == "bad" {
 			return errors.New("no such label")
 		}
 		return nil
 	})
-	f.StringVar(&k.private, "private", "", "not a setting")
+	f.StringVar(&o.private, "private", "", "not a setting")
 	root.AddCommand(cmd)
-	return cmd, k
+	return cmd, o
 }
 
-// environment looks names up in pairs of NAME=VALUE.
+// environment returns a replacement for os.LookupEnv that has the given NAME=VALUE pairs.
 func environment(vars ...string) func(string) (string, bool) {
 	return func(name string) (string, bool) {
 		for _, pair := range vars {
@@ -73,14 +73,14 @@ func write(t *testing.T, text string) string {
 	return path
 }
 
-// read reads a config file for commands that are then thrown away.
+// read parses text as a config file, and checks it against a throwaway command.
 func read(t *testing.T, text string) (*File, error) {
 	t.Helper()
 	cmd, _ := command(t)
 	return Read(write(t, text), []*cobra.Command{cmd})
 }
 
-// TestOrder tries every pair of sources for every kind of setting.
+// TestOrder checks which source wins, for every combination of sources and every kind of setting.
 func TestOrder(t *testing.T) {
 	for _, s := range []struct{ name, flag, env, section, top, byDefault string }{
 		{"listen", "f:1", "e:1", "s:1", "t:1", "here:1"},
@@ -117,7 +117,7 @@ func TestOrder(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			all, err := Settle(cmd, environment(vars...), file)
+			all, err := Resolve(cmd, environment(vars...), file)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -129,11 +129,11 @@ func TestOrder(t *testing.T) {
 	}
 }
 
-func TestSettledIsInForce(t *testing.T) {
-	cmd, k := command(t)
+func TestResolveSetsTheVariables(t *testing.T) {
+	cmd, o := command(t)
 	file, err := read(t, `
-log: info            # of all commands
-slots: 2             # overruled below
+log: info            # for all commands
+slots: 2             # overridden below
 worker:
   slots: 3
   join: ["a:1", 'b:2']
@@ -144,24 +144,24 @@ worker:
 	if err != nil {
 		t.Fatal(err)
 	}
-	all, err := Settle(cmd, environment("MILLRACE_KEEP_FOR=90s", "MILLRACE_PRIVATE=no", "MILLRACE_SLOTS="), file)
+	all, err := Resolve(cmd, environment("MILLRACE_KEEP_FOR=90s", "MILLRACE_PRIVATE=no", "MILLRACE_SLOTS="), file)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if k.level != "info" || k.slots != 3 || !k.open || k.memory != 1_500_000_000 || k.keep != 90*time.Second || k.private != "" {
-		t.Errorf("%+v", k)
+	if o.level != "info" || o.slots != 3 || !o.open || o.memory != 1_500_000_000 || o.keep != 90*time.Second || o.private != "" {
+		t.Errorf("%+v", o)
 	}
-	if !slices.Equal(k.join, []string{"a:1", "b:2"}) || k.labels["gpu"] != "true" || k.labels["odd,name"] != "x" {
-		t.Errorf("%v %v", k.join, k.labels)
+	if !slices.Equal(o.join, []string{"a:1", "b:2"}) || o.labels["gpu"] != "true" || o.labels["odd,name"] != "x" {
+		t.Errorf("%v %v", o.join, o.labels)
 	}
 	for _, s := range all {
 		if s.Name == "slots" && s.Where != file.Path+":5" {
-			t.Errorf("slots is said to stand at %s", s.Where)
+			t.Errorf("slots has the position %s, want line 5", s.Where)
 		}
 	}
 }
 
-func TestWhatIsWrongIsToldAtOnce(t *testing.T) {
+func TestReadReportsAllFaults(t *testing.T) {
 	_, err := read(t, `slot: 3
 worker:
   slots: many
@@ -187,12 +187,12 @@ slots: {a: {b: c}}
 		`:9:1: slots has an invalid value`,
 	} {
 		if i >= len(faults) || !strings.Contains(faults[i].String(), want) {
-			t.Errorf("%q is not told in its place:\n%v", want, err)
+			t.Errorf("%q is missing or out of order:\n%v", want, err)
 		}
 	}
 }
 
-func TestFilesThatAreNone(t *testing.T) {
+func TestEmptyAndMalformedFiles(t *testing.T) {
 	for text, want := range map[string]string{
 		"": "", "# nothing\n": "", "---\n": "",
 		"slots": "has no fields", "- slots": "has no fields", "slots: 1\nslots: 2": "appears twice",
@@ -209,26 +209,26 @@ func TestFilesThatAreNone(t *testing.T) {
 		t.Errorf("no file: %v", err)
 	}
 	if _, err := read(t, "#"+strings.Repeat("x", MaxFileBytes)); err == nil {
-		t.Error("a file that is too large is read")
+		t.Error("no error for a file that is too large")
 	}
 }
 
-func TestTheEnvironmentIsToldByName(t *testing.T) {
+func TestErrorsNameTheVariable(t *testing.T) {
 	cmd, _ := command(t)
-	_, err := Settle(cmd, environment("MILLRACE_SLOTS=0", `MILLRACE_JOIN=a"b`), nil)
+	_, err := Resolve(cmd, environment("MILLRACE_SLOTS=0", `MILLRACE_JOIN=a"b`), nil)
 	if err == nil || !strings.Contains(err.Error(), "MILLRACE_SLOTS: ") || !strings.Contains(err.Error(), "MILLRACE_JOIN: ") {
 		t.Errorf("%v", err)
 	}
 }
 
-func TestListsAreGivenAgainOrWithCommas(t *testing.T) {
-	cmd, k := command(t)
+func TestListsTakeRepeatedFlagsAndCommas(t *testing.T) {
+	cmd, o := command(t)
 	err := cmd.Flags().Parse([]string{"--join", "a:1,b:2", "--join", `"c,d"`, "--label", "x=1", "--label", "y=2,z=3"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !slices.Equal(k.join, []string{"a:1", "b:2", "c,d"}) || k.labels["x"] != "1" || k.labels["z"] != "3" || k.labels["y"] != "2" {
-		t.Errorf("%q %v", k.join, k.labels)
+	if !slices.Equal(o.join, []string{"a:1", "b:2", "c,d"}) || o.labels["x"] != "1" || o.labels["z"] != "3" || o.labels["y"] != "2" {
+		t.Errorf("%q %v", o.join, o.labels)
 	}
 	if err := cmd.Flags().Parse([]string{"--label", "x=4"}); err == nil || !strings.Contains(err.Error(), "x is given twice") {
 		t.Errorf("one label with two values: %v", err)
@@ -241,16 +241,16 @@ func TestListsAreGivenAgainOrWithCommas(t *testing.T) {
 func TestPath(t *testing.T) {
 	home := t.TempDir()
 	lookup := environment("HOME="+home, "XDG_CONFIG_HOME="+filepath.Join(home, "xdg"))
-	if got := UsualPaths(lookup)[0]; got != filepath.Join(home, "xdg", "millrace", "config.yaml") {
-		t.Errorf("looks for %s", got)
+	if got := SearchPaths(lookup)[0]; got != filepath.Join(home, "xdg", "millrace", "config.yaml") {
+		t.Errorf("the first search path is %s", got)
 	}
-	if got := UsualPaths(environment("HOME=" + home))[0]; got != filepath.Join(home, ".config", "millrace", "config.yaml") {
-		t.Errorf("looks for %s", got)
+	if got := SearchPaths(environment("HOME=" + home))[0]; got != filepath.Join(home, ".config", "millrace", "config.yaml") {
+		t.Errorf("the first search path is %s", got)
 	}
 	if got := Path("named.yaml", lookup); got != "named.yaml" {
-		t.Errorf("reads %s", got)
+		t.Errorf("got the path %s", got)
 	}
-	there := UsualPaths(lookup)[0]
+	there := SearchPaths(lookup)[0]
 	if err := os.MkdirAll(filepath.Dir(there), 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -258,7 +258,7 @@ func TestPath(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := Path("", lookup); got != there {
-		t.Errorf("reads %s", got)
+		t.Errorf("got the path %s", got)
 	}
 }
 

@@ -4,8 +4,8 @@ import (
 	"github.com/goccy/go-yaml/ast"
 )
 
-// placed is a field that stands where a node begins.
-func placed(node ast.Node) *field {
+// fieldAt returns an empty field with the position of a YAML node.
+func fieldAt(node ast.Node) *field {
 	at := &field{line: 1, column: 1}
 	if pair, ok := node.(*ast.MappingValueNode); ok {
 		node = pair.Key
@@ -16,7 +16,7 @@ func placed(node ast.Node) *field {
 	return at
 }
 
-// pairsOf are the fields of a mapping; false for anything else.
+// pairsOf returns the entries of a YAML mapping. It returns false for other nodes.
 func pairsOf(node ast.Node) ([]*ast.MappingValueNode, bool) {
 	switch n := node.(type) {
 	case *ast.MappingNode:
@@ -27,8 +27,8 @@ func pairsOf(node ast.Node) ([]*ast.MappingValueNode, bool) {
 	return nil, false
 }
 
-// read takes the texts of a value: a scalar, the items of a list, or NAME=VALUE for
-// each field of a mapping. It reports whether the value has one of these forms.
+// read stores a YAML value as text: a scalar, the items of a list, or NAME=VALUE for each entry of a
+// mapping. It reports whether the value has one of these forms.
 func (f *field) read(node ast.Node) bool {
 	if fields, ok := pairsOf(node); ok {
 		f.list = true
@@ -37,7 +37,7 @@ func (f *field) read(node ast.Node) bool {
 			if !ok {
 				return false
 			}
-			f.texts = append(f.texts, joined([]string{textOf(pair.Key) + "=" + text}))
+			f.texts = append(f.texts, joinList([]string{keyName(pair.Key) + "=" + text}))
 		}
 		return true
 	}
@@ -48,7 +48,7 @@ func (f *field) read(node ast.Node) bool {
 			if !ok {
 				return false
 			}
-			f.texts = append(f.texts, joined([]string{text}))
+			f.texts = append(f.texts, joinList([]string{text}))
 		}
 		return true
 	}
@@ -57,8 +57,8 @@ func (f *field) read(node ast.Node) bool {
 	return ok
 }
 
-// scalar is a value as it is written: a size or a time is text with a number in
-// front, and a number is text too.
+// scalar returns a YAML scalar as it is written, so that the flag's own parser reads numbers too. It
+// returns false for other nodes.
 func scalar(node ast.Node) (string, bool) {
 	switch n := node.(type) {
 	case *ast.StringNode:
@@ -71,8 +71,8 @@ func scalar(node ast.Node) (string, bool) {
 	return "", false
 }
 
-// textOf is the name of a field.
-func textOf(key ast.MapKeyNode) string {
+// keyName returns a mapping's key as text.
+func keyName(key ast.MapKeyNode) string {
 	if s, ok := key.(*ast.StringNode); ok {
 		return s.Value
 	}

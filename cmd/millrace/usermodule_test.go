@@ -1,0 +1,60 @@
+//go:build unix
+
+package main_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+)
+
+// buildUserModule copies testdata/usermodule out of the repository, makes it a module that requires
+// Millrace, and builds its programs. It returns their folder. The compiler lets such a module import
+// no internal package. The build is offline: all dependencies are in the module cache.
+func buildUserModule(t *testing.T) string {
+	t.Helper()
+	repository, errAbs := filepath.Abs("../..")
+	sums, errSums := os.ReadFile("../../go.sum")
+	module, programs := t.TempDir(), t.TempDir()
+	goMod := fmt.Sprintf(`module example.com/user
+
+require github.com/millrace/millrace v0.0.0
+
+replace github.com/millrace/millrace => %q
+`, repository)
+	if err := errors.Join(errAbs, errSums,
+		os.CopyFS(module, os.DirFS("testdata/usermodule")),
+		os.WriteFile(filepath.Join(module, "go.mod"), []byte(goMod), 0o644),
+		os.WriteFile(filepath.Join(module, "go.sum"), sums, 0o644),
+	); err != nil {
+		t.Fatal(err)
+	}
+	build := exec.Command("go", "build", "-mod=mod", "-o", programs, "./...") // -mod=mod completes go.mod
+	build.Dir, build.Env = module, append(os.Environ(), "GOPROXY=off", "GOWORK=off")
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("%v: %v\n%s", build.Args, err, out)
+	}
+	return programs
+}
+
+func TestUserModuleBuildsItsOwnWorkerAndClient(t *testing.T) {
+	w := parallel(t, map[string]string{"words.txt": "the old mill\nby the race\n"})
+	programs := buildUserModule(t)
+	const counts = "2,1\n3,3\n4,2\n"
+
+	w.program = filepath.Join(programs, "lengths")
+	w.done(w.run("run", "-q", "--function", "lengths", "words.txt"), "key,value\n"+counts)
+
+	// The user's worker joins a coordinator of the standard build.
+	if got := w.run("certs", "pki"); got.status != 0 {
+		t.Fatalf("certs: %+v", got)
+	}
+	c := w.newCluster(0, certificate("coordinator")...)
+	c.start("own", certificate("worker")...)
+
+	w.program = filepath.Join(programs, "client")
+	w.done(w.run(c.server(), "pki", w.path("words.txt")), counts)
+}

@@ -240,9 +240,10 @@ Exit statuses:
   130  interrupted (143 for SIGTERM)`,
 		SilenceErrors: true, SilenceUsage: true, SuggestionsMinimumDistance: 2,
 		Args: rootArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
-
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
+			if cmd.Name() == cobra.ShellCompRequestCmd {
+				return nil // fetchNames loads the settings of the command that is being completed
+			}
 			a.command = cmd.CommandPath()
 			if err := a.loadSettings(cmd); err != nil {
 				return err
@@ -257,10 +258,17 @@ Exit statuses:
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return usage("%w%s\nSee: %s --help", err, nearFlag(cmd, err), cmd.CommandPath())
 	})
-	root.Version = version().String()
-	root.SetVersionTemplate("{{.Version}}\n")
+	version := root.Flags().BoolP("version", "v", false, "print the version")
+	root.RunE = func(cmd *cobra.Command, _ []string) error {
+		if *version {
+			return a.printVersion()
+		}
+		return cmd.Help()
+	}
 	root.SetUsageTemplate(usageTemplate(root))
 	a.addCommands(root)
+	a.addCompletions(root)
+	addShortHelp(root)
 	return root
 }
 

@@ -219,7 +219,7 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	if err := o.finish(); err != nil {
 		return err
 	}
-	o.config.Version, o.config.Logger, o.config.OpenStore = version().Version, a.logger(a.stderr), open.Store
+	o.config.Version, o.config.Logger, o.config.OpenStore = Version, a.logger(a.stderr), open.Store
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(o.config.Coordinator.MaxMemory)
 	}

@@ -1,60 +1,91 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"runtime"
+	"runtime/debug"
+	"slices"
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/duckdb"
 )
-
-func (a *app) versionCommand() *cobra.Command {
-	return &cobra.Command{
-		Use: "version", Short: "Print the version", Args: cobra.NoArgs,
-		RunE: func(*cobra.Command, []string) error {
-			v := version()
-			if a.json {
-				return a.printJSON(v)
-			}
-			_, err := fmt.Fprintln(a.stdout, v)
-			return err
-		},
-	}
-}
-
-func (a *app) schemaCommand() *cobra.Command {
-	return &cobra.Command{
-		Use: "schema", Short: "Print the JSON Schema of job files",
-		Long: `Print the JSON Schema (draft 2020-12) of job files. Editors use it to complete
-and check job files.`,
-		Example: `  millrace schema >job.schema.json
-
-  # then, at the top of a job file, for editors with a YAML language server:
-  # yaml-language-server: $schema=job.schema.json`,
-		Args: cobra.NoArgs,
-		RunE: func(*cobra.Command, []string) error {
-			_, err := a.stdout.Write(api.Schema())
-			return err
-		},
-	}
-}
-
-// versionInfo is what `version` prints.
-type versionInfo struct {
-	Version string `json:"version"`
-	Go      string `json:"go"`
-	System  string `json:"os"`
-	Machine string `json:"arch"`
-}
-
-func (v versionInfo) String() string {
-	return fmt.Sprintf("millrace %s %s %s/%s", v.Version, v.Go, v.System, v.Machine)
-}
 
 // Version is the release that this code is, or will become. scripts/release reads it.
 const Version = "0.1.0"
 
-func version() versionInfo {
-	return versionInfo{Version, runtime.Version(), runtime.GOOS, runtime.GOARCH}
+// releaseCommit is set by scripts/release, through the linker. If it is empty, the commit comes from
+// Go's build information.
+var releaseCommit string
+
+const modulePath = "github.com/millrace/millrace"
+
+func (a *app) versionCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "version", Short: "Print the version, the commit and DuckDB's version", Args: cobra.NoArgs,
+		RunE: func(*cobra.Command, []string) error { return a.printVersion() },
+	}
+}
+
+func (a *app) printVersion() error {
+	v := versionInfo{Version: Version, DuckDB: duckdb.Version(), Go: runtime.Version(), OS: runtime.GOOS, Arch: runtime.GOARCH}
+	if build, ok := debug.ReadBuildInfo(); ok {
+		v.Commit, v.Module = sourceOf(build)
+	}
+	v.Commit = cmp.Or(releaseCommit, v.Commit)
+	if a.json {
+		return a.printJSON(v)
+	}
+	return a.print("%s\n", v)
+}
+
+// sourceOf returns Millrace's commit if the binary was built from a clone, or its module version if
+// the go command downloaded it. In another module's binary, the commit is not Millrace's.
+func sourceOf(build *debug.BuildInfo) (commit, module string) {
+	if build.Main.Path != modulePath {
+		if i := slices.IndexFunc(build.Deps, func(m *debug.Module) bool { return m.Path == modulePath }); i >= 0 {
+			return "", downloadedVersion(cmp.Or(build.Deps[i].Replace, build.Deps[i]))
+		}
+		return "", ""
+	}
+	vcs := map[string]string{}
+	for _, s := range build.Settings {
+		vcs[s.Key] = s.Value
+	}
+	commit = vcs["vcs.revision"]
+	if vcs["vcs.modified"] == "true" {
+		commit += "-dirty"
+	}
+	return commit, downloadedVersion(&build.Main)
+}
+
+// downloadedVersion returns a module's version, or "" if its code came from a local folder.
+func downloadedVersion(m *debug.Module) string {
+	if m.Sum == "" {
+		return ""
+	}
+	return m.Version
+}
+
+// versionInfo describes this binary. An unknown value is empty.
+type versionInfo struct {
+	Version string `json:"version"`
+	Commit  string `json:"commit"`
+	Module  string `json:"module"`
+	DuckDB  string `json:"duckdb"` // empty in a build without SQL
+	Go      string `json:"go"`
+	OS      string `json:"os"`
+	Arch    string `json:"arch"`
+}
+
+func (v versionInfo) String() string {
+	source, sql := "commit "+cmp.Or(v.Commit, "unknown"), "DuckDB "+v.DuckDB
+	if v.Commit == "" && v.Module != "" {
+		source = "module " + v.Module
+	}
+	if v.DuckDB == "" {
+		sql = "SQL is not built in"
+	}
+	return fmt.Sprintf("millrace %s\n%s\n%s\n%s %s/%s", v.Version, source, sql, v.Go, v.OS, v.Arch)
 }

@@ -141,7 +141,7 @@ func (a *app) workerConfig(c *server.Config) error {
 		c.Programs.Secrets = []string{a.configFile}
 	}
 	c.OpenStore = open.Store
-	c.Functions, c.Version, c.Logger = a.functions, version().Version, a.logger(a.stderr)
+	c.Functions, c.Version, c.Logger = a.functions, Version, a.logger(a.stderr)
 	return nil
 }
 

@@ -44,6 +44,12 @@ func addClientFlags(cmd *cobra.Command) *clientOptions {
 	return o
 }
 
+// clientOptionsOf reads the values of a command's clientFlags.
+func clientOptionsOf(cmd *cobra.Command) *clientOptions {
+	flag := func(name string) string { return cmd.Flag(name).Value.String() }
+	return &clientOptions{server: flag("server"), pki: flag("pki"), tls: identity.Files{Cert: flag("tls-cert"), Key: flag("tls-key"), CA: flag("tls-ca")}}
+}
+
 func addServerFlag(f settings.Flags, o *clientOptions) {
 	f.Text(&o.server, "server", "host:port", "from your login, or "+defaultListen,
 		"coordinator addresses, separated by commas; the port defaults to 7400")
@@ -91,7 +97,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 func dial(server string, files identity.Files) (*api.Client, error) {
 	options := []api.DialOption{api.WithGRPC(
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
-		grpc.WithUserAgent("millrace/"+version().Version),
+		grpc.WithUserAgent("millrace/"+Version),
 	)}
 	if files.Set() {
 		if err := files.Check(); err != nil {

@@ -50,7 +50,46 @@ func TestHelpFitsATerminal(t *testing.T) {
 	}
 }
 
-// commandPaths are all commands, as they are typed.
+func TestShortHelp(t *testing.T) {
+	w := place(t, nil)
+	for _, command := range append(commandPaths(docsApp(t).root()), "") {
+		got := w.run("", append(strings.Fields(command), "-h")...)
+		if got.status != 0 || lineCount(got.stdout) > maxShortHelp || strings.Contains(got.stdout, "Examples:\nCommon") {
+			t.Errorf("%s -h has %d lines: %+v", command, lineCount(got.stdout), got)
+		}
+		for line := range strings.Lines(got.stdout) {
+			if utf8.RuneCountInString(strings.TrimSuffix(line, "\n")) > helpWidth {
+				t.Errorf("%s: too wide: %s", command, line)
+			}
+		}
+	}
+	short := w.run("", "run", "-h").stdout
+	if !strings.Contains(short, "-o, --output") || !strings.Contains(short, "millrace run --help") || strings.Contains(short, "--csv-quote") {
+		t.Errorf("run -h prints:\n%s", short)
+	}
+	for _, args := range [][]string{{"run", "--help"}, {"help", "run"}} {
+		if full := w.run("", args...).stdout; !strings.Contains(full, "--csv-quote") {
+			t.Errorf("%v prints:\n%s", args, full)
+		}
+	}
+}
+
+func TestShortHelpNamesWhatExists(t *testing.T) {
+	root := docsApp(t).root()
+	for path, flags := range commonFlags {
+		cmd, _, _ := root.Find(strings.Fields(path)[1:])
+		for _, flag := range flags {
+			if cmd.CommandPath() != path || cmd.Flag(flag.name) == nil {
+				t.Errorf("there is no %s --%s", path, flag.name)
+			}
+		}
+	}
+	if got := briefCommands(root); lineCount(got) != len(commonCommands) || strings.Contains(got, root.Short) {
+		t.Errorf("a common command is missing:\n%s", got)
+	}
+}
+
+// commandPaths returns all commands as a user types them, without "millrace".
 func commandPaths(cmd *cobra.Command) []string {
 	var all []string
 	for _, below := range cmd.Commands() {
@@ -62,23 +101,18 @@ func commandPaths(cmd *cobra.Command) []string {
 	return all
 }
 
-func TestVersionIsAFlagToo(t *testing.T) {
-	w := place(t, nil)
-	w.want(w.run("", "--version"), 0, version().String()+"\n")
-}
-
-func TestCommandLinesSayWhatWasMeant(t *testing.T) {
+func TestUsageErrorsSuggestAFix(t *testing.T) {
 	w := place(t, books)
 	for _, test := range []struct {
-		args []string
-		said string
+		args   []string
+		stderr string
 	}{
 		{[]string{"rum"}, "did you mean run"},
 		{[]string{"job.yaml"}, "millrace run job.yaml"},
 		{[]string{"run", "--sql", "SELECT 1", "--command", "cat", "books"}, "use only one of"},
 		{[]string{"run", "--command", "cat", "--single", "books"}, "--output"},
 	} {
-		w.want(w.run("", test.args...), 2, "", test.said)
+		w.want(w.run("", test.args...), 2, "", test.stderr)
 	}
 	w.want(w.run("", "run", "--command", "echo a | cat", "books/a.txt"), 0, "a | cat\n", `"|"`, "--shell")
 	w.want(w.run("", "run", "-q", "--shell", "--command", "echo a | cat", "books/a.txt"), 0, "a\n")

@@ -76,7 +76,7 @@ func (r *job) identity(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := fmt.Appendf(nil, "%s\n%s\n", version().Version, here)
+	all := fmt.Appendf(nil, "%s\n%s\n", Version, here)
 	same := []proto.Message{r.spec}
 	if r.spec.GetFollow() != nil {
 		all = fmt.Appendf(nil, "%s\n", here)

@@ -249,7 +249,7 @@ func (r *job) embedded(ctx context.Context, folder string) error {
 	cluster, err := embedded.Start(embedded.Config{
 		Slots: r.options.slots, MemoryBytes: memory, Folder: folder, Store: r.lasting, Resumable: r.options.store != "", Labels: r.spec.GetLabels(),
 		WarmSQL:   slices.ContainsFunc(api.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
-		Functions: r.app.functions, Version: version().Version, Logger: r.app.logger(r.progress), Console: r.console(ctx),
+		Functions: r.app.functions, Version: Version, Logger: r.app.logger(r.progress), Console: r.console(ctx),
 	})
 	if err != nil {
 		return failed(err)

@@ -17,7 +17,7 @@ func addWatchFlags(f settings.Flags, at *telemetry.Addresses) {
 
 // sendTraces has the command's spans sent, where the environment says to whom.
 func (a *app) sendTraces() (err error) {
-	flush, err := telemetry.SendTraces(strings.ReplaceAll(a.command, " ", "-"), version().Version, a.logger(a.stderr))
+	flush, err := telemetry.SendTraces(strings.ReplaceAll(a.command, " ", "-"), Version, a.logger(a.stderr))
 	if err != nil {
 		return usage("%w", err)
 	}

@@ -18,6 +18,9 @@ import (
 // Built reports whether this build has SQL.
 const Built = true
 
+// Version returns the version of the DuckDB library, such as v1.5.0. It opens no database.
+func Version() string { return bindings.LibraryVersion() }
+
 // DB is an instance of DuckDB in memory, with one connection. It runs one query at a time.
 type DB struct {
 	db   bindings.Database

@@ -14,6 +14,9 @@ import (
 // Built reports whether this build has SQL.
 const Built = false
 
+// Version is empty.
+func Version() string { return "" }
+
 // DB has the methods of an instance. They are never called, because Open fails.
 type DB struct{ instance }
 

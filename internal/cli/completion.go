@@ -1,0 +1,133 @@
+package cli
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/view"
+)
+
+const (
+	// completeWithin is the longest that a shell waits for the coordinator.
+	completeWithin = 2 * time.Second
+	// maxCompletions is the most names that a shell gets.
+	maxCompletions = 200
+)
+
+// nameSource asks a coordinator for names, each with a description.
+type nameSource func(context.Context, *connection) ([]cobra.Completion, error)
+
+// jobFilters select the jobs that a command offers. Other commands offer all jobs.
+var jobFilters = map[string]func(*pb.Job) bool{
+	"cancel": isLive,
+	"pause":  func(job *pb.Job) bool { return isLive(job) && !job.GetPaused() },
+	"resume": func(job *pb.Job) bool { return isLive(job) && job.GetPaused() },
+	"retry":  (*pb.Job).GetRetriable,
+	"rm":     func(job *pb.Job) bool { return !isLive(job) },
+}
+
+func isLive(job *pb.Job) bool { return !api.Ended(job.GetState()) }
+
+// addCompletions makes shells complete the arguments of a command and of its subcommands. The first
+// argument in a command's usage line decides what is offered.
+func (a *app) addCompletions(cmd *cobra.Command) {
+	for _, sub := range cmd.Commands() {
+		a.addCompletions(sub)
+	}
+	_, arguments, _ := strings.Cut(cmd.Use, " ")
+	first, _, _ := strings.Cut(arguments, " ")
+	var source nameSource
+	switch name := strings.Trim(first, "[…]"); {
+	case name == "ID":
+		source = jobIDs("", jobFilters[cmd.Name()])
+	case cmd.Name() == "unban":
+		source = bannedNames
+	case name == "NAME":
+		source = workerNames
+	}
+	repeats, takesFiles := strings.Contains(first, "…"), strings.Contains(arguments, "file")
+	cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
+		switch {
+		case source != nil && (len(args) == 0 || repeats):
+			return a.completeNames(cmd, source, args, typed)
+		case cmd.Name() == submitName && strings.HasPrefix(typed, jobflags.ResultPrefix):
+			return a.completeNames(cmd, jobIDs(jobflags.ResultPrefix, (*pb.Job).GetKept), args, typed)
+		case arguments == "", source != nil && !takesFiles:
+			return nil, cobra.ShellCompDirectiveNoFileComp
+		}
+		return nil, cobra.ShellCompDirectiveDefault
+	}
+}
+
+// completeNames returns the names that start with the typed text and are not among the arguments
+// yet. It returns none after an error, because a message would garble the user's command line.
+func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
+	const directive = cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveKeepOrder
+	names, err := a.fetchNames(cmd, source)
+	if err != nil {
+		return nil, directive
+	}
+	names = slices.DeleteFunc(names, func(c cobra.Completion) bool {
+		name, _, _ := strings.Cut(c, "\t")
+		return !strings.HasPrefix(name, typed) || slices.Contains(args, name)
+	})
+	return names[:min(len(names), maxCompletions)], directive
+}
+
+// fetchNames asks the coordinator that the command itself would use.
+func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Completion, error) {
+	if err := a.loadSettings(cmd); err != nil {
+		return nil, err
+	}
+	a.level = slog.LevelError // the renewal of a login may log warnings
+	ctx, cancel := context.WithTimeout(cmd.Context(), completeWithin)
+	defer cancel()
+	conn, err := a.connect(ctx, clientOptionsOf(cmd))
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	return source(ctx, conn)
+}
+
+// jobIDs offers the jobs that pass a filter, newest first, each after a prefix. A nil filter passes all.
+func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
+	return func(ctx context.Context, conn *connection) (ids []cobra.Completion, err error) {
+		jobs, err := conn.List(ctx, maxListed)
+		for _, job := range jobs {
+			if filter == nil || filter(job) {
+				ids = append(ids, described(prefix+job.GetId(), view.JobState(job)+" "+job.GetName()))
+			}
+		}
+		return ids, err
+	}
+}
+
+func workerNames(ctx context.Context, conn *connection) (names []cobra.Completion, err error) {
+	workers, err := conn.Workers(ctx)
+	for _, w := range workers {
+		names = append(names, described(w.GetName(), api.ShortName(w.GetState())+" "+view.Labels(w.GetLabels())))
+	}
+	return names, err
+}
+
+func bannedNames(ctx context.Context, conn *connection) ([]cobra.Completion, error) {
+	names, err := conn.Bans(ctx)
+	for i, name := range names {
+		names[i] = described(name, "banned")
+	}
+	return names, err
+}
+
+// described joins a name and its description. Other people chose both, so control characters are removed.
+func described(name, description string) cobra.Completion {
+	return cobra.CompletionWithDesc(view.Plain(name), view.Plain(strings.TrimSpace(description)))
+}

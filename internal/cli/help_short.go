@@ -1,0 +1,164 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// maxShortHelp is the most lines that -h prints. A full help that fits is printed as it is.
+const maxShortHelp = 42
+
+// commonFlag is a flag that -h shows, with a description that fits on its line.
+type commonFlag struct{ name, usage string }
+
+// jobFlagsInBrief are the common flags of run and submit.
+var jobFlagsInBrief = []commonFlag{
+	{"sql", "run a DuckDB query over the table input"},
+	{"command", "run a program for each file or batch"},
+	{"python", "call a Python function for each record"},
+	{"shell", "allow pipes and variables in --command"},
+	{"table", "add another file as a table for the query"},
+	{"output", "write the result to a file or a folder"},
+	{"format", "the input's format, if it is not detected"},
+	{"max-bad", "set up to this many bad records aside"},
+	{"follow", "keep reading as the input grows"},
+	{"explain", "show the plan without running the job"},
+}
+
+var (
+	serverInBrief = commonFlag{"server", "the coordinator's address"}
+	jsonInBrief   = commonFlag{"json", "print JSON"}
+	configInBrief = commonFlag{"config", "read settings from this file"}
+)
+
+// commonFlags has the flags that -h shows, by command. A command that is not listed shows all of
+// its own flags, but none of those for certificates.
+var commonFlags = map[string][]commonFlag{
+	"millrace run": slices.Concat(jobFlagsInBrief, []commonFlag{
+		{"slots", "run this many batches at once"},
+		{"quiet", "hide progress and the summary"},
+	}),
+	"millrace submit": slices.Concat([]commonFlag{
+		{"wait", "wait for the job, and print its result"},
+		{"upload", "upload files that the workers can't see"},
+		serverInBrief,
+	}, jobFlagsInBrief),
+	"millrace update": {
+		{"sql", "the new query"},
+		{"since", "reread the input only from this time on"},
+		{"wait", "wait for the job, and print its result"},
+		{"explain", "show the plan without replacing the job"},
+		serverInBrief,
+	},
+	"millrace coordinator": {
+		{"listen", "the address for clients and workers"},
+		{"pki", "serve other machines, with these keys"},
+		{"store", "where to keep jobs and results"},
+		{"join", "another coordinator's gossip address"},
+		{"advertise", "the address that other machines use"},
+		{"keep-for", "how long to keep an ended job and its result"},
+		{"quota", "limit the slots that a user can use at once"},
+		{"metrics", "serve Prometheus metrics on this address"},
+	},
+	"millrace worker": {
+		{"join", "a coordinator's gossip address"},
+		{"token", "join with this token or token file"},
+		{"data-root", "let jobs use the files below this folder"},
+		{"allow-command", "let jobs run this program; * allows all"},
+		{"slots", "run this many batches at once"},
+		{"max-memory", "the memory limit for batches"},
+		{"temp-dir", "the folder for temporary files"},
+		{"name", "the worker's unique name"},
+		{"label", "add a label that jobs can require"},
+		{"metrics", "serve Prometheus metrics on this address"},
+	},
+	"millrace config coordinator": {configInBrief, jsonInBrief},
+	"millrace config worker":      {configInBrief, jsonInBrief},
+	"millrace config submit":      {configInBrief, jsonInBrief},
+}
+
+// commonCommands are the commands that millrace -h shows.
+var commonCommands = []string{
+	"run", "check", "coordinator", "worker", "submit", "list", "get", "watch", "result", "logs", "retry", "cancel", "workers", "top",
+}
+
+// addShortHelp makes -h print a short help for every command whose full help is long. Cobra has
+// one flag for -h and --help, so the arguments decide.
+func addShortHelp(root *cobra.Command) {
+	full := root.HelpFunc()
+	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
+		wantsShort := cmd.Flags().Changed("help") && !slices.Contains(args, "--help")
+		if wantsShort && lineCount(cmd.Long+"\n\n"+cmd.UsageString()) > maxShortHelp {
+			fmt.Fprint(cmd.OutOrStdout(), shortHelp(cmd))
+		} else {
+			full(cmd, args)
+		}
+	})
+}
+
+// shortHelp returns a command's common flags, or the common commands, after as many examples as fit.
+func shortHelp(cmd *cobra.Command) string {
+	head := fmt.Sprintf("%s.\n\nUsage:\n  %s\n\nExamples:\n", cmd.Short, cmd.UseLine())
+	var tail string
+	if cmd.HasParent() {
+		tail = fmt.Sprintf("Common flags:\n%s\nFor details and all flags, run: %s --help\n", briefFlags(cmd), cmd.CommandPath())
+	} else {
+		tail = fmt.Sprintf("Common commands:\n%s\nFor all commands, run: millrace --help\nFor one command, run: millrace COMMAND -h\n", briefCommands(cmd))
+	}
+	for example := range strings.SplitSeq(cmd.Example, "\n\n") {
+		if example += "\n\n"; lineCount(head+example+tail) <= maxShortHelp {
+			head += example
+		}
+	}
+	return head + tail
+}
+
+func briefFlags(cmd *cobra.Command) string {
+	set := pflag.NewFlagSet("", pflag.ContinueOnError)
+	set.SortFlags = false
+	common, listed := commonFlags[cmd.CommandPath()]
+	if !listed {
+		cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
+			if f.Name != "help" && !slices.Contains(clientFlags, f.Name) {
+				set.AddFlag(f)
+			}
+		})
+		common = []commonFlag{serverInBrief, jsonInBrief}
+	}
+	for _, c := range common {
+		if f := cmd.Flag(c.name); f != nil {
+			set.AddFlag(c.describe(f))
+		}
+	}
+	return set.FlagUsagesWrapped(helpWidth)
+}
+
+// describe returns a copy of a flag with the short description, and without a default.
+func (c commonFlag) describe(f *pflag.Flag) *pflag.Flag {
+	kind, _ := pflag.UnquoteUsage(f)
+	return &pflag.Flag{Name: f.Name, Shorthand: f.Shorthand, Usage: c.usage, Value: placeholderValue(kind)}
+}
+
+// placeholderValue is a flag's value that only has a name for the help, such as "file".
+type placeholderValue string
+
+func (placeholderValue) String() string   { return "" }
+func (placeholderValue) Set(string) error { return errors.ErrUnsupported }
+func (p placeholderValue) Type() string   { return string(p) }
+
+func briefCommands(root *cobra.Command) string {
+	var b strings.Builder
+	for _, name := range commonCommands {
+		if cmd, _, err := root.Find([]string{name}); err == nil {
+			fmt.Fprintf(&b, "  %-12s %s\n", name, cmd.Short)
+		}
+	}
+	return b.String()
+}
+
+func lineCount(text string) int { return strings.Count(text, "\n") }

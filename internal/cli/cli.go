@@ -1,24 +1,18 @@
-// Package cli is the command line of Millrace. It is importable: a program of
-// one's own with functions of one's own has the same commands by
-//
-//	func main() { cli.Main(worker.Keyed("words", words, add)) }
-//
-// What a flag means for a job, what goes to which output in which format, and
-// what a process answers with is decided here; how a job runs is not.
+// Package cli is Millrace's command line. It parses flags and settings, calls the other packages,
+// and decides what is printed and the exit status. Each command is in a file named cmd_NAME.go;
+// package view has the texts about jobs and workers.
 //
 // # Exit statuses
 //
-//	0    done; a coordinator or worker that was asked to stop, and has
-//	1    the job failed or was cancelled, a refused query or output folder among
-//	     the reasons; it is done, but has set records aside, and --allow-bad was not
-//	     said; nobody answers; it is refused or not known
-//	2    a wrong command line, job file or setting
-//	130  interrupted (143 by SIGTERM); the second signal ends it at once
+//	0    success, or a coordinator or worker stopped as requested
+//	1    the job failed or was cancelled; it set records aside without --allow-bad;
+//	     or a call to the coordinator failed
+//	2    invalid command line, job file or setting
+//	130  interrupted (143 for SIGTERM); a second signal exits immediately
 //
-// When whoever reads the result goes away (`millrace run … | head`), the job is
-// cancelled and the status is 0: they have what they wanted. Who waits for a job
-// of a cluster (`submit --wait`, `watch`) and is interrupted leaves the job as it
-// is. A worker's first signal drains it, its second stops it at once.
+// If the reader of a result closes the pipe, as in `millrace run … | head`, the job is cancelled
+// and the status is 0. Interrupting `submit --wait` or `watch` leaves the job running. The first
+// signal drains a worker, and the second one stops it.
 package cli
 
 import (
@@ -51,41 +45,39 @@ const (
 	statusDone   = 0
 	statusFailed = 1
 	statusUsage  = 2
-	statusSignal = 128 // and the signal's number
+	statusSignal = 128 // plus the signal's number
 )
 
-// Main runs the command line of the process, with functions that jobs can name,
-// and ends the process.
+// Main runs the process's command line, and exits. Jobs can call the given functions by name.
 func Main(functions ...worker.Function) {
 	a := &app{stdin: os.Stdin, stdout: os.Stdout, stderr: os.Stderr, flushTraces: func() {}}
 	os.Exit(a.main(os.Args[1:], functions))
 }
 
-// app is the command line with what it reads and writes.
+// app is the state of one invocation: its standard streams, global flags and settings.
 type app struct {
 	stdin          *os.File
 	stdout, stderr *os.File
 	functions      *function.Registry
 
 	json      bool   // JSON on standard output
-	logLevel  string // as it was given; empty for the command's own
+	logLevel  string // from --log; empty for the command's default
 	logFormat string
 	level     slog.Level
 
-	command    string             // with those before it: millrace submit
-	configPath string             // as it was given
-	configFile string             // that was read; empty for none
-	settings   []settings.Setting // of the command, once settled
-	file       *settings.File     // the config file; nil for none
+	command    string             // the full name, such as "millrace dead list"
+	configPath string             // from --config
+	configFile string             // the path that was read; empty if there is none
+	settings   []settings.Setting // the command's settings, with their sources
+	file       *settings.File     // the config file; nil if there is none
 
-	patient atomic.Bool     // the second signal ends hurry, and only the third the process
-	hurry   context.Context // ends with the second signal
+	drains  atomic.Bool     // the second signal cancels stopNow, and only the third exits
+	stopNow context.Context // cancelled by the second signal
 
 	flushTraces func()
 }
 
-// exitError is an error with the exit status that it means. A nil err says that
-// everything was told already.
+// exitError is an error with an exit status. If err is nil, the message was already printed.
 type exitError struct {
 	status int
 	err    error
@@ -100,12 +92,12 @@ func (f *exitError) Error() string {
 
 func (f *exitError) Unwrap() error { return f.err }
 
-// usage is an error of the command line or a job file.
+// usage returns an error for an invalid command line, job file or setting.
 func usage(format string, args ...any) error {
 	return &exitError{statusUsage, fmt.Errorf(format, args...)}
 }
 
-// failed is an error of what the command did.
+// failed gives an error the exit status 1.
 func failed(err error) error { return &exitError{statusFailed, err} }
 
 func (a *app) main(args []string, functions []worker.Function) int {
@@ -118,36 +110,37 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	defer stop()
 	root := a.root()
 	defer func() { a.flushTraces() }()
-	help := &output{to: a.stdout} // whose errors cobra does not tell
+	help := &output{to: a.stdout} // records write errors, which cobra drops
 	root.SetOut(help)
 	root.SetArgs(args)
 	return a.report(cmp.Or(root.ExecuteContext(ctx), help.err))
 }
 
-// twice is within what a second signal is the first: timeout(1) sends it to a process, and then to
-// its group.
-const twice = 20 * time.Millisecond
+// duplicateWindow is the time within which two signals count as one. timeout(1) signals a process,
+// and then its process group.
+const duplicateWindow = 20 * time.Millisecond
 
-// untilSignal makes a context that ends with the first SIGINT or SIGTERM; the
-// second one ends the process at once, unless the command is patient. SIGPIPE is
-// taken so that a closed pipe is an error of the write; ignored, it would stay so
-// in the commands that we run.
+// untilSignal returns a context that the first SIGINT or SIGTERM cancels. The second signal exits
+// the process, unless a.drains is set.
+//
+// SIGPIPE is caught, so that a write to a closed pipe returns an error. It is not ignored, because
+// child processes would inherit that.
 func (a *app) untilSignal() (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(context.Background())
-	hurry, hasten := context.WithCancelCause(context.Background())
-	a.hurry = hurry
+	stopNow, stop := context.WithCancelCause(context.Background())
+	a.stopNow = stopNow
 	signals := make(chan os.Signal, 4)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	go func() {
 		cancel(interrupted{<-signals})
-		<-time.After(twice)
+		<-time.After(duplicateWindow)
 		for len(signals) > 0 {
 			<-signals
 		}
 		second := interrupted{<-signals}
-		if a.patient.Load() {
-			hasten(second)
+		if a.drains.Load() {
+			stop(second)
 			second = interrupted{<-signals}
 		}
 		os.Exit(second.status())
@@ -155,7 +148,7 @@ func (a *app) untilSignal() (context.Context, func()) {
 	return ctx, func() { cancel(nil) }
 }
 
-// interrupted says by which signal.
+// interrupted is the cause of a context that a signal has cancelled.
 type interrupted struct{ by os.Signal }
 
 func (i interrupted) Error() string {
@@ -172,47 +165,46 @@ func (i interrupted) status() int {
 	return statusFailed
 }
 
-// report tells of an error, and what to exit with.
+// report prints an error, and returns the exit status.
 func (a *app) report(err error) int {
 	if err == nil {
 		return statusDone
 	}
 	var f *exitError
 	switch known := errors.As(err, &f); {
-	case a.isUnwritten(err) && isClosedPipe(err):
-		return statusDone // whoever read has enough
-	case !known && a.isUnwritten(err):
+	case a.isStdoutError(err) && isClosedPipe(err):
+		return statusDone // the reader, such as head, has all that it wants
+	case !known && a.isStdoutError(err):
 		f = &exitError{statusFailed, err}
 	case !known:
-		f = &exitError{statusUsage, err} // cobra's own: unknown commands and flags
+		f = &exitError{statusUsage, err} // from cobra: an unknown command or flag
 	}
 	var faults api.Faults
 	switch {
 	case f.err == nil:
 	case errors.As(f.err, &faults):
-		a.tellFaults(faults)
+		a.printFaults(faults)
 	default:
 		fmt.Fprintf(a.stderr, "millrace: %s\n", view.PlainLines(f.err.Error()))
 	}
 	return f.status
 }
 
-// isUnwritten says that an error is of writing to standard output.
-func (a *app) isUnwritten(err error) bool {
+// isStdoutError reports whether an error comes from writing to standard output.
+func (a *app) isStdoutError(err error) bool {
 	broken, ok := errors.AsType[*fs.PathError](err)
 	return ok && broken.Op == "write" && broken.Path == a.stdout.Name()
 }
 
-// The groups of commands in the help, in the order in which somebody new needs
-// them.
+// The groups of commands in the help, in the order in which a new user needs them.
 const (
-	groupHere    = "here"
+	groupLocal   = "local"
 	groupCluster = "cluster"
 	groupJobs    = "jobs"
-	groupFleet   = "fleet"
+	groupOperate = "operate"
 )
 
-// root is the command without which there is none.
+// root builds the command tree.
 func (a *app) root() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "millrace",
@@ -256,7 +248,7 @@ Exit statuses:
 	root.SetErr(a.stderr)
 	a.addRootFlags(root)
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		return usage("%w%s\nSee: %s --help", err, nearFlag(cmd, err), cmd.CommandPath())
+		return usage("%w%s\nSee: %s --help", err, suggestFlag(cmd, err), cmd.CommandPath())
 	})
 	version := root.Flags().BoolP("version", "v", false, "print the version")
 	root.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -272,8 +264,8 @@ Exit statuses:
 	return root
 }
 
-// nearFlag asks whether another flag was meant than one that is not there.
-func nearFlag(cmd *cobra.Command, err error) string {
+// suggestFlag suggests a similar flag if the error is about an unknown one.
+func suggestFlag(cmd *cobra.Command, err error) string {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
 		return ""
@@ -287,21 +279,21 @@ func nearFlag(cmd *cobra.Command, err error) string {
 }
 
 func (a *app) addCommands(root *cobra.Command) {
-	root.AddGroup(&cobra.Group{ID: groupHere, Title: "Run a job on this machine:"},
+	root.AddGroup(&cobra.Group{ID: groupLocal, Title: "Run a job on this machine:"},
 		&cobra.Group{ID: groupCluster, Title: "Set up a cluster:"},
 		&cobra.Group{ID: groupJobs, Title: "Run jobs on a cluster:"},
-		&cobra.Group{ID: groupFleet, Title: "Operate a cluster:"})
+		&cobra.Group{ID: groupOperate, Title: "Operate a cluster:"})
 	add := func(group string, cmds ...*cobra.Command) {
 		for _, cmd := range cmds {
 			cmd.GroupID = group
 		}
 		root.AddCommand(cmds...)
 	}
-	add(groupHere, a.runCommand(), a.checkCommand(), a.schemaCommand())
+	add(groupLocal, a.runCommand(), a.checkCommand(), a.schemaCommand())
 	add(groupCluster, a.coordinatorCommand(), a.workerCommand(), a.storeCommand(), a.certsCommand(), a.tokenCommand())
 	add(groupJobs, a.submitCommand(), a.updateCommand(), a.listCommand(), a.getCommand(), a.watchCommand(), a.explainCommand(),
 		a.resultCommand(), a.logsCommand(), a.retryCommand(), a.deadCommand(), a.replayCommand(), a.cancelCommand(), a.pauseCommand(), a.resumeCommand(), a.removeCommand())
-	add(groupFleet, a.workersCommand(), a.coordinatorsCommand(), a.topCommand(), a.webCommand(), a.drainCommand(), a.cordonCommand(), a.uncordonCommand(), a.banCommand(), a.unbanCommand())
+	add(groupOperate, a.workersCommand(), a.coordinatorsCommand(), a.topCommand(), a.webCommand(), a.drainCommand(), a.cordonCommand(), a.uncordonCommand(), a.banCommand(), a.unbanCommand())
 	add("", a.loginCommand(), a.logoutCommand(), a.configCommand(), a.versionCommand())
 }
 
@@ -317,7 +309,7 @@ func (a *app) addRootFlags(root *cobra.Command) {
 	complete(root, "log-format", logFormats...)
 }
 
-// rootArgs refuses what is no command, and knows a job file without its command.
+// rootArgs rejects an unknown command. It suggests a similar command, or run for a job file.
 func rootArgs(cmd *cobra.Command, args []string) error {
 	switch {
 	case len(args) == 0:
@@ -332,10 +324,10 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 	return usage("%s\nSee: %s --help", text, cmd.CommandPath())
 }
 
-// complete names the values of a flag, for shells.
+// complete makes shells complete a flag with fixed values.
 func complete(cmd *cobra.Command, flag string, values ...string) {
 	err := cmd.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(values, cobra.ShellCompDirectiveNoFileComp))
 	if err != nil {
-		panic(err) // a flag that is not there
+		panic(err) // the flag doesn't exist
 	}
 }

@@ -19,17 +19,17 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// process is a coordinator or a worker as it runs.
+// process is a running coordinator or worker.
 type process struct {
 	*world
 	cmd    *exec.Cmd
 	stderr *bytes.Buffer
-	told   map[string]string // what it printed when it began
+	told   map[string]string // the facts that it printed at its start
 	ended  bool
 }
 
-// serve starts a coordinator or a worker, and reads what it tells of itself. The
-// test's end asks it to stop, and waits until it has.
+// serve starts a coordinator or a worker, and reads the facts that it prints at its start. The
+// process is stopped when the test ends.
 func (w *world) serve(args ...string) *process {
 	w.Helper()
 	p := &process{world: w, cmd: w.command(append(args, "--json")...), stderr: &bytes.Buffer{}}
@@ -46,7 +46,7 @@ func (w *world) serve(args ...string) *process {
 		err = json.Unmarshal([]byte(line), &p.told)
 	}
 	if err != nil {
-		w.Fatalf("%v told %q: %v\n%s", args, line, err, p.wait().stderr)
+		w.Fatalf("%v printed %q: %v\n%s", args, line, err, p.wait().stderr)
 	}
 	w.Cleanup(func() {
 		if !p.ended {
@@ -70,7 +70,7 @@ func (p *process) signal(s syscall.Signal) {
 func (p *process) wait() outcome {
 	p.Helper()
 	p.ended = true
-	return p.judge(p.cmd, p.cmd.Wait(), &bytes.Buffer{}, p.stderr)
+	return p.outcomeOf(p.cmd, p.cmd.Wait(), &bytes.Buffer{}, p.stderr)
 }
 
 // cluster is a coordinator, and workers that see the world's folder.
@@ -99,7 +99,7 @@ func (c *cluster) worker(name string, args ...string) *process {
 	}
 }
 
-// ask runs a client's command.
+// ask runs a client command against the cluster.
 func (c *cluster) ask(args ...string) outcome {
 	c.Helper()
 	return c.askWith("", args...)
@@ -112,7 +112,7 @@ func (c *cluster) askWith(stdin string, args ...string) outcome {
 	return c.finish(cmd)
 }
 
-// client is a client's process that has not been started.
+// client returns a client process that has not been started.
 func (c *cluster) client(args ...string) *exec.Cmd {
 	c.Helper()
 	cmd := c.command(args...)
@@ -120,7 +120,7 @@ func (c *cluster) client(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// submit submits a job, and returns its identifier.
+// submit submits a job, and returns its ID.
 func (c *cluster) submit(args ...string) string {
 	c.Helper()
 	got := c.ask(append([]string{"submit"}, args...)...)
@@ -183,7 +183,7 @@ func (c *cluster) until(id string, as func(*pb.Job) bool) *pb.Job {
 	}
 }
 
-// ofBooks is a cluster of one worker with books.
+// ofBooks starts a cluster with one worker, in a world with the test books.
 func ofBooks(t *testing.T) *cluster {
 	t.Helper()
 	c := place(t, books).cluster()
@@ -191,9 +191,8 @@ func ofBooks(t *testing.T) *cluster {
 	return c
 }
 
-// interrupted runs a process until it has said something on standard error, and
-// sends it a signal then.
-func (w *world) interrupted(cmd *exec.Cmd, said string, by syscall.Signal) outcome {
+// interrupted runs a process, and sends it a signal once a text appears on its standard error.
+func (w *world) interrupted(cmd *exec.Cmd, text string, by syscall.Signal) outcome {
 	w.Helper()
 	pipe, err := cmd.StderrPipe()
 	if err != nil {
@@ -208,14 +207,14 @@ func (w *world) interrupted(cmd *exec.Cmd, said string, by syscall.Signal) outco
 	for sent := false; ; {
 		line, err := lines.ReadString('\n')
 		stderr.WriteString(line)
-		if !sent && strings.Contains(line, said) {
+		if !sent && strings.Contains(line, text) {
 			sent = true
 			if err := cmd.Process.Signal(by); err != nil {
 				w.Fatal(err)
 			}
 		}
 		if err != nil {
-			return w.judge(cmd, cmd.Wait(), stdout, stderr)
+			return w.outcomeOf(cmd, cmd.Wait(), stdout, stderr)
 		}
 	}
 }
@@ -228,7 +227,7 @@ func (w *world) write(name, text string) {
 	}
 }
 
-// fifo makes a named pipe; opening it waits for the other side.
+// fifo creates a named pipe. Opening one end blocks until the other end is opened.
 func (w *world) fifo(name string) {
 	w.Helper()
 	if err := syscall.Mkfifo(filepath.Join(w.dir, name), 0o666); err != nil {
@@ -236,7 +235,7 @@ func (w *world) fifo(name string) {
 	}
 }
 
-// release lets go who reads from a named pipe.
+// release unblocks the reader of a named pipe.
 func (w *world) release(name string) {
 	w.Helper()
 	file, err := os.OpenFile(filepath.Join(w.dir, name), os.O_WRONLY, 0)

@@ -11,8 +11,8 @@ import (
 
 func (a *app) banCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "ban NAME", Short: "Lock a person, a worker or a token out of the fleet",
-		Long: `Lock a name out of the fleet. All coordinators close its connections and refuse
+		Use: "ban NAME", Short: "Lock a person, a worker or a token out of the cluster",
+		Long: `Lock a name out of the cluster. All coordinators close its connections and refuse
 its certificates and tokens, until millrace unban lifts the ban. The person's
 jobs keep running unless you add --cancel.
 

@@ -19,7 +19,7 @@ committed. Name the jobs, or select them with --user or --live.`,
 	}
 	user := cmd.Flags().String("user", "", "cancel the live jobs of the user with this `name`")
 	live := cmd.Flags().Bool("live", false, "cancel all live jobs that you may cancel; for an operator, the jobs of all users")
-	why := cmd.Flags().String("reason", "", "record this `text` as the reason")
+	reason := cmd.Flags().String("reason", "", "record this `text` as the reason")
 	cmd.Args = func(cmd *cobra.Command, ids []string) error {
 		switch {
 		case *user == "" && cmd.Flags().Changed("user"): // an unset shell variable must not mean everybody
@@ -33,21 +33,21 @@ committed. Name the jobs, or select them with --user or --live.`,
 	}
 	return a.connected(cmd, func(ctx context.Context, conn *connection, ids []string) error {
 		if len(ids) > 0 {
-			return a.cancelJobs(ctx, conn, ids, *why)
+			return a.cancelJobs(ctx, conn, ids, *reason)
 		}
-		return a.cancelLive(ctx, conn, *user, *why)
+		return a.cancelLive(ctx, conn, *user, *reason)
 	})
 }
 
-func (a *app) cancelJobs(ctx context.Context, conn *connection, ids []string, why string) error {
+func (a *app) cancelJobs(ctx context.Context, conn *connection, ids []string, reason string) error {
 	return eachJob(ctx, conn, ids, func(ctx context.Context, conn *connection, id string) error {
-		return a.printJobState(conn.Cancel(ctx, id, why))
+		return a.printJobState(conn.Cancel(ctx, id, reason))
 	})
 }
 
 // cancelLive cancels the live jobs that the caller may cancel: one user's jobs, or all
 // users' jobs if the name is empty. It lists again as long as a list is full.
-func (a *app) cancelLive(ctx context.Context, conn *connection, user, why string) (errs error) {
+func (a *app) cancelLive(ctx context.Context, conn *connection, user, reason string) (errs error) {
 	for tried := map[string]bool{}; ; {
 		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true, User: user, Changeable: true})
 		if err != nil {
@@ -63,7 +63,7 @@ func (a *app) cancelLive(ctx context.Context, conn *connection, user, why string
 		if len(tried) == 0 {
 			fmt.Fprintln(a.stderr, "millrace: found no live job that you may cancel")
 		}
-		errs = errors.Join(errs, a.cancelJobs(ctx, conn, ids, why))
+		errs = errors.Join(errs, a.cancelJobs(ctx, conn, ids, reason))
 		if len(jobs) < maxListed || len(ids) == 0 {
 			return errs
 		}

@@ -18,13 +18,13 @@ import (
 	"github.com/millrace/millrace/internal/mtls"
 )
 
-// How long certificates are valid when nobody says, and an authority at least.
+// The default lifetime of a certificate, and the minimum lifetime of a certificate authority.
 const (
 	defaultValidity   = 365 * 24 * time.Hour
 	authorityValidity = 10 * defaultValidity
 )
 
-// ownerOptions say whose a certificate is, or a token, and for how long.
+// ownerOptions are the identity and the lifetime of a certificate or a token.
 type ownerOptions struct {
 	name   string
 	roles  []identity.Role
@@ -53,8 +53,8 @@ type certsOptions struct {
 func (a *app) certsCommand() *cobra.Command {
 	o := &certsOptions{ownerOptions: ownerOptions{valid: defaultValidity}}
 	cmd := &cobra.Command{
-		Use: "certs folder", Short: "Create the keys of a fleet",
-		Long: `Create the keys of a fleet in a folder: a certificate authority, a certificate
+		Use: "certs folder", Short: "Create the keys of a cluster",
+		Long: `Create the keys of a cluster in a folder: a certificate authority, a certificate
 for each role, and the keys for gossip and leases. A coordinator uses the folder
 with --pki. Existing files are kept. With --name, one more certificate is made.
 
@@ -78,7 +78,7 @@ roles are organizational units (OU) such as millrace:worker.`,
 	return cmd
 }
 
-// roleNames are what a certificate may be for.
+// roleNames returns the roles that a certificate can have.
 func roleNames() []string {
 	var names []string
 	for _, role := range mtls.Roles() {
@@ -115,7 +115,7 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return failed(err)
 	}
-	m := &maker{folder: folder, options: o, made: []string{}}
+	m := &keyMaker{folder: folder, options: o, made: []string{}}
 	m.authority()
 	if o.name != "" {
 		m.certificate(o.name, o.roles...)
@@ -132,19 +132,19 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	if a.json {
 		return a.printJSON(madeJSON{folder, m.made})
 	}
-	return a.print("%s%s", m.text(), howToUse(folder, o.name))
+	return a.print("%s%s", m.text(), nextSteps(folder, o.name))
 }
 
-// maker makes what is not there yet, until something fails.
-type maker struct {
+// keyMaker creates the missing files of a key folder. It stops at the first error.
+type keyMaker struct {
 	folder  string
 	options *certsOptions
 	made    []string
 	err     error
 }
 
-// missing says whether a file is still to be made.
-func (m *maker) missing(name string) bool {
+// missing reports whether a file should be created.
+func (m *keyMaker) missing(name string) bool {
 	if m.err != nil {
 		return false
 	}
@@ -155,24 +155,24 @@ func (m *maker) missing(name string) bool {
 	return errors.Is(err, fs.ErrNotExist)
 }
 
-func (m *maker) authority() {
+func (m *keyMaker) authority() {
 	if m.missing("ca.crt") {
 		m.err = identity.MakeCA(m.folder, max(authorityValidity, 2*m.options.valid))
 		m.made = append(m.made, "ca.crt", "ca.key")
 	}
 }
 
-func (m *maker) certificate(name string, roles ...identity.Role) {
+func (m *keyMaker) certificate(name string, roles ...identity.Role) {
 	if !m.missing(name + ".crt") {
-		m.see(name)
+		m.checkExisting(name)
 		return
 	}
 	_, m.err = identity.Issue(m.folder, name, roles, m.hosts(name, roles), m.options.valid, m.options.groups...)
 	m.made = append(m.made, name+".crt", name+".key")
 }
 
-// see says what is wrong with a certificate that is there already, and was asked for by name.
-func (m *maker) see(name string) {
+// checkExisting checks that an existing certificate is usable, if --name asked for it.
+func (m *keyMaker) checkExisting(name string) {
 	if m.err != nil || m.options.name == "" {
 		return
 	}
@@ -181,10 +181,9 @@ func (m *maker) see(name string) {
 	}
 }
 
-// hosts are the names that a server's certificate has, for clients that look at
-// them, as ours do not: its own, by which it can be called anywhere, and this
-// machine's.
-func (m *maker) hosts(name string, roles []identity.Role) []string {
+// hosts returns the host names for a certificate. A server also gets its own name and this
+// machine's names. Millrace ignores them, but other TLS clients verify them.
+func (m *keyMaker) hosts(name string, roles []identity.Role) []string {
 	if !slices.Contains(roles, identity.Coordinator) && !slices.Contains(roles, identity.Worker) {
 		return m.options.hosts
 	}
@@ -195,23 +194,23 @@ func (m *maker) hosts(name string, roles []identity.Role) []string {
 	return hosts
 }
 
-func (m *maker) key(name string) {
+func (m *keyMaker) key(name string) {
 	if m.missing(name) {
 		m.err = os.WriteFile(filepath.Join(m.folder, name), []byte(gossip.NewKey()+"\n"), 0o600)
 		m.made = append(m.made, name)
 	}
 }
 
-// text says what was made.
-func (m *maker) text() string {
+// text lists the files that were created.
+func (m *keyMaker) text() string {
 	if len(m.made) == 0 {
 		return "All files already exist: nothing was created.\n"
 	}
 	return fmt.Sprintf("Created in %s: %s\n", m.folder, strings.Join(m.made, ", "))
 }
 
-// howToUse says what to do with the files.
-func howToUse(folder, name string) string {
+// nextSteps shows how to use the new files.
+func nextSteps(folder, name string) string {
 	if name != "" {
 		f := mtls.FilesIn(folder, name)
 		return fmt.Sprintf("\nUse it with:\n  --tls-cert %s --tls-key %s --tls-ca %s\n", f.Cert, f.Key, f.CA)
@@ -228,6 +227,6 @@ Create a token for each person:
   millrace token create --pki %[1]s --role client --name NAME
   millrace login TOKEN
 
-Copy %[1]s only to coordinators: its keys give full control of the fleet.
+Copy %[1]s only to coordinators: its keys give full control of the cluster.
 `, folder)
 }

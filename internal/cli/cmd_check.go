@@ -22,7 +22,7 @@ fix. The job doesn't run, and no data is read.`,
 	}
 }
 
-// faultJSON is one fault as JSON.
+// faultJSON is one error in a job file, as --json prints it.
 type faultJSON struct {
 	File    string `json:"file"`
 	Line    int    `json:"line"`
@@ -33,26 +33,26 @@ type faultJSON struct {
 }
 
 func (a *app) check(paths []string) error {
-	var told api.Faults
+	var all api.Faults
 	for _, path := range paths {
 		spec, err := jobflags.ReadFile(path)
 		faults := jobflags.CheckTimeZone(spec.GetTimeZone(), path)
 		if err != nil && !errors.As(err, &faults) {
 			return &exitError{statusUsage, err}
 		}
-		told = append(told, faults...)
+		all = append(all, faults...)
 	}
 	switch {
-	case len(told) > 0:
-		return &exitError{statusUsage, told}
+	case len(all) > 0:
+		return &exitError{statusUsage, all}
 	case a.json:
 		return a.printJSON([]faultJSON{})
 	}
 	return nil
 }
 
-// tellFaults tells what is wrong with a job: on standard error, or as JSON.
-func (a *app) tellFaults(faults api.Faults) {
+// printFaults prints the errors in a job to standard error, or as JSON to standard output.
+func (a *app) printFaults(faults api.Faults) {
 	if !a.json {
 		for _, fault := range faults {
 			if fault.File == "" {

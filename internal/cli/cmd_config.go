@@ -14,10 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// configVariable names the config file in the environment.
+// configVariable is the environment variable that names the config file.
 const configVariable = settings.Prefix + "CONFIG"
 
-// loadSettings gives the settings of a command their values.
+// loadSettings resolves a command's settings from its flags, the environment and the config file.
 func (a *app) loadSettings(cmd *cobra.Command) error {
 	named := a.configPath
 	if named == "" {
@@ -26,7 +26,7 @@ func (a *app) loadSettings(cmd *cobra.Command) error {
 	a.configFile = settings.Path(named, os.LookupEnv)
 	var err error
 	if a.configFile != "" {
-		if a.file, err = settings.Read(a.configFile, a.commandsToTry()); err != nil {
+		if a.file, err = settings.Read(a.configFile, a.scratchCommands()); err != nil {
 			return &exitError{statusUsage, err}
 		}
 	}
@@ -36,8 +36,9 @@ func (a *app) loadSettings(cmd *cobra.Command) error {
 	return a.setLevel(cmd.Name())
 }
 
-// commandsToTry are commands on which the fields of a config file are tried.
-func (a *app) commandsToTry() []*cobra.Command {
+// scratchCommands returns a second set of all commands. Setting their flags checks a config
+// file's values without affecting the running command.
+func (a *app) scratchCommands() []*cobra.Command {
 	other := &app{functions: a.functions}
 	return allCommands(other.root())
 }
@@ -74,17 +75,17 @@ $XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
 /etc/millrace/config.yaml. Tokens and the contents of keys are never shown.`,
 		Example: `  millrace config
   MILLRACE_SLOTS=2 millrace config worker --json
-  millrace config coordinator --config fleet.yaml --keep-for 2h`,
+  millrace config coordinator --config cluster.yaml --keep-for 2h`,
 		Args: cobra.NoArgs,
 	}
-	all := a.settingsOf()
+	all := a.configurableCommands()
 	for _, c := range all {
 		c.cmd.Args = cobra.NoArgs
 		c.cmd.Example = "  millrace config " + c.cmd.Name()
-		c.cmd.RunE = func(*cobra.Command, []string) error { return a.tellSettings(inForce("", c, a.settings)) }
+		c.cmd.RunE = func(*cobra.Command, []string) error { return a.printSettings(effectiveSettings("", c, a.settings)) }
 		cmd.AddCommand(c.cmd)
 	}
-	cmd.RunE = func(*cobra.Command, []string) error { return a.tellAllSettings(all) }
+	cmd.RunE = func(*cobra.Command, []string) error { return a.printAllSettings(all) }
 	return cmd
 }
 
@@ -95,20 +96,20 @@ type configured struct {
 	finish func() error
 }
 
-func (a *app) settingsOf() []configured {
+func (a *app) configurableCommands() []configured {
 	of := func(name, what string) *cobra.Command {
 		return &cobra.Command{Use: name, Short: "Show the settings of " + what}
 	}
 	coordinator, worker := of(coordinatorName, "a coordinator"), of(workerName, "a worker")
 	submit, run := of(submitName, "submit and the other client commands"), of(runName, "a job on this machine")
-	boss, hand := addCoordinatorFlags(coordinator), addWorkerFlags(worker)
-	ask, here := addSubmitFlags(submit), &runOptions{}
-	addRunSettings(run, here)
+	forCoordinator, forWorker := addCoordinatorFlags(coordinator), addWorkerFlags(worker)
+	forSubmit, forRun := addSubmitFlags(submit), &runOptions{}
+	addRunSettings(run, forRun)
 	return []configured{
-		{coordinator, boss.finish},
-		{worker, func() error { return a.workerConfig(hand) }},
-		{submit, func() error { ask.user = cmp.Or(ask.user, loginName()); return nil }},
-		{run, here.finish},
+		{coordinator, forCoordinator.finish},
+		{worker, func() error { return a.workerConfig(forWorker) }},
+		{submit, func() error { forSubmit.user = cmp.Or(forSubmit.user, loginName()); return nil }},
+		{run, forRun.finish},
 	}
 }
 
@@ -121,19 +122,19 @@ type settingJSON struct {
 	Where   string `json:"where,omitempty"`
 }
 
-// inForce are settings that are settled, with the defaults that their command
-// finds.
-func inForce(command string, c configured, settled []settings.Setting) ([]settingJSON, error) {
+// effectiveSettings returns resolved settings, with the defaults that the command computes at
+// its start.
+func effectiveSettings(command string, c configured, resolved []settings.Setting) ([]settingJSON, error) {
 	if err := c.finish(); err != nil {
 		return nil, err
 	}
-	list := make([]settingJSON, len(settled))
-	for i, s := range settled {
+	list := make([]settingJSON, len(resolved))
+	for i, s := range resolved {
 		switch own := c.cmd.LocalFlags().Lookup(s.Name); {
 		case s.Origin != settings.FromDefault:
 		case s.Name == logName:
-			s.Value = strings.ToLower(usualLevel(c.cmd.Name()).String())
-		case own != nil && own.Value.String() != "": // what all share holds another's
+			s.Value = strings.ToLower(defaultLevel(c.cmd.Name()).String())
+		case own != nil && own.Value.String() != "": // not a global flag, whose value belongs to the running command
 			s.Value = own.Value.String()
 		}
 		list[i] = settingJSON{command, s.Name, s.Value, s.Origin, s.Where}
@@ -141,25 +142,25 @@ func inForce(command string, c configured, settled []settings.Setting) ([]settin
 	return list, nil
 }
 
-// tellAllSettings tells the settings of all commands.
-func (a *app) tellAllSettings(all []configured) error {
+// printAllSettings prints the settings of all commands.
+func (a *app) printAllSettings(all []configured) error {
 	var list []settingJSON
 	for _, c := range all {
-		settled, err := settings.Resolve(c.cmd, os.LookupEnv, a.file)
+		resolved, err := settings.Resolve(c.cmd, os.LookupEnv, a.file)
 		if err != nil {
 			return &exitError{statusUsage, err}
 		}
-		own, err := inForce(c.cmd.Name(), c, settled)
+		own, err := effectiveSettings(c.cmd.Name(), c, resolved)
 		if err != nil {
 			return err
 		}
 		list = append(list, own...)
 	}
-	return a.tellSettings(list, nil)
+	return a.printSettings(list, nil)
 }
 
-func (a *app) tellSettings(list []settingJSON, err error) error {
-	a.tellStrangers()
+func (a *app) printSettings(list []settingJSON, err error) error {
+	a.warnUnknownVariables()
 	switch {
 	case err != nil:
 		return err
@@ -192,16 +193,16 @@ func settingTable(list []settingJSON) *view.Table {
 	return t
 }
 
-// notSettings are names in the environment that are ours and no settings: the
-// config file's, and what a program that runs in a job is told.
+// notSettings are the MILLRACE_ variables that are not settings: the config file's path, and the
+// variables that a job's programs receive.
 var notSettings = []string{
 	"CONFIG", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
 }
 
-// tellStrangers says which variables look like settings and are none.
-func (a *app) tellStrangers() {
+// warnUnknownVariables warns about MILLRACE_ variables that Millrace does not use.
+func (a *app) warnUnknownVariables() {
 	var known []string
-	for _, cmd := range a.commandsToTry() {
+	for _, cmd := range a.scratchCommands() {
 		for _, flag := range settings.Of(cmd) {
 			known = append(known, settings.Variable(flag.Name))
 		}

@@ -27,8 +27,7 @@ import (
 
 const coordinatorName = "coordinator"
 
-// Where a coordinator listens when nobody says, and so where workers and clients
-// look for one.
+// A coordinator's default addresses. Workers and clients use the first two by default.
 const (
 	defaultListen = "127.0.0.1:7400"
 	defaultGossip = "127.0.0.1:7401"
@@ -67,7 +66,7 @@ var coordinatorGroups = []flagGroup{
 	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid", "lease-key-file", "share-store"}, securityFlags...)},
 	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "max-batch-time", "access", "wait-for-worker"}},
 	{"Workers", []string{"lease", "heartbeat", "worker-gone", "target-lease", "max-workers"}},
-	{"Monitoring", watchFlags},
+	{"Monitoring", monitoringFlags},
 	{"Other flags", []string{"help"}},
 }
 
@@ -97,9 +96,9 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	f.SortFlags = false
 	f.Text(&c.Listen, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "the address for clients and workers; port 0 picks a free port")
 	f.Text(&c.Gossip, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
-	f.List(&c.Join, "join", "host:port", "", "the gossip address of a fleet member, such as another coordinator")
+	f.List(&c.Join, "join", "host:port", "", "the gossip address of a cluster member, such as another coordinator")
 	addPKIFlag(f, &o.pki)
-	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
+	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
 	c.CertValid = server.DefaultCertValid
 	f.Text(&c.CAKey, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
 	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after two thirds of this time")
@@ -107,15 +106,15 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers open the store themselves; each can then read and change all jobs")
 	o.jobFlags(f)
 	o.workerFlags(f)
-	addWatchFlags(f, &c.Watch)
+	addMonitoringFlags(f, &c.Watch)
 	return o
 }
 
 func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	f.Text(&o.config.Store, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or azblob://…")
-	usual, c := ledger.DefaultConfig(), &o.config.Coordinator
-	c.KeepFor, c.KeepJobs, c.MaxJobs, c.MaxUpload = time.Hour, usual.KeepJobs, usual.MaxJobs, coordinator.DefaultMaxUpload
-	c.WaitForWorker = usual.WaitForWorker
+	defaults, c := ledger.DefaultConfig(), &o.config.Coordinator
+	c.KeepFor, c.KeepJobs, c.MaxJobs, c.MaxUpload = time.Hour, defaults.KeepJobs, defaults.MaxJobs, coordinator.DefaultMaxUpload
+	c.WaitForWorker = defaults.WaitForWorker
 	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep an ended job and its result, unless it was submitted with --keep")
 	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
 	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of live jobs; a user can take only as many as remain for others")
@@ -134,8 +133,8 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 }
 
 func (o *coordinatorOptions) workerFlags(f settings.Flags) {
-	usual, c := ledger.DefaultConfig(), &o.config.Coordinator
-	c.Lease, c.TargetLease, c.MaxSessions = usual.Fleet.Lease, usual.Sizes.Target, usual.Fleet.MaxWorkers
+	defaults, c := ledger.DefaultConfig(), &o.config.Coordinator
+	c.Lease, c.TargetLease, c.MaxSessions = defaults.Fleet.Lease, defaults.Sizes.Target, defaults.Fleet.MaxWorkers
 	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker is silent for this long")
 	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
 	f.Duration(&c.WorkerGone, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
@@ -143,7 +142,7 @@ func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 	f.Count(&c.MaxSessions, "max-workers", "", 1, "the maximum number of workers")
 }
 
-// finish settles what depends on other settings.
+// finish computes the settings that depend on other settings.
 func (o *coordinatorOptions) finish() error {
 	c := &o.config
 	if o.pki != "" {
@@ -183,7 +182,7 @@ func (o *coordinatorOptions) finish() error {
 	return nil
 }
 
-// checkTimes tells which times don't fit each other.
+// checkTimes checks --heartbeat and --worker-gone against --lease.
 func (o *coordinatorOptions) checkTimes() error {
 	c := &o.config.Coordinator
 	if c.Heartbeat > c.Lease/3 {
@@ -196,7 +195,7 @@ func (o *coordinatorOptions) checkTimes() error {
 	return nil
 }
 
-// portAfter is the address with the next port; any for any.
+// portAfter returns the address with the next higher port. Port 0 stays 0.
 func portAfter(address string) (string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
@@ -215,7 +214,7 @@ func portAfter(address string) (string, error) {
 }
 
 func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
-	a.tellStrangers()
+	a.warnUnknownVariables()
 	if err := o.finish(); err != nil {
 		return err
 	}
@@ -225,9 +224,9 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	}
 	s, err := server.New(o.config)
 	if err != nil {
-		return notStarted(ctx, err)
+		return startError(ctx, err)
 	}
-	err = a.tellProcess([]fact{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
+	err = a.printFacts([]fact{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
 	if err != nil {
 		return failed(err)
 	}
@@ -237,12 +236,11 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	return nil
 }
 
-// fact is something that a process tells of itself when it begins.
+// fact is a value that a process prints at its start, such as its address.
 type fact struct{ name, value string }
 
-// tellProcess prints what scripts need to know of a process: a line for each
-// fact, or one object on a line. What is empty is none.
-func (a *app) tellProcess(facts []fact) error {
+// printFacts prints one line for each fact, or one JSON object, for scripts. It omits empty values.
+func (a *app) printFacts(facts []fact) error {
 	facts = slices.DeleteFunc(facts, func(f fact) bool { return f.value == "" })
 	if !a.json {
 		for _, f := range facts {

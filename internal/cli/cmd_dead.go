@@ -232,8 +232,8 @@ func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to
 	return err
 }
 
-// csvColumns has the column names of CSV files with a header. For other files it has only the
-// number of skipped lines and the encoding.
+// csvColumns describes a job's input files: their encoding, dialect and skipped lines. For CSV
+// with a header, it also has the column names.
 type csvColumns struct {
 	encoding string
 	skip     int

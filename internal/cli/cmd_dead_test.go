@@ -16,13 +16,13 @@ import (
 	outputs "github.com/millrace/millrace/internal/store/output"
 )
 
-// clerk is a worker that sets all aside that it gets, as a test says.
-type clerk struct {
+// fakeWorker is a worker that processes nothing, and reports the dead letters that a test gives it.
+type fakeWorker struct {
 	*cluster
 	stream grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse]
 }
 
-func (c *cluster) clerk() *clerk {
+func (c *cluster) fakeWorker() *fakeWorker {
 	c.Helper()
 	conn, err := grpc.NewClient(c.coordinator.told["listen"], grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
@@ -33,37 +33,37 @@ func (c *cluster) clerk() *clerk {
 	if err != nil {
 		c.Fatal(err)
 	}
-	k := &clerk{c, stream}
+	k := &fakeWorker{c, stream}
 	k.send(&pb.SessionRequest{
-		Attach: &pb.Attach{Worker: "clerk", Protocol: api.Protocol, Session: 1, Slots: 1, Processors: []string{"command:*"}},
+		Attach: &pb.Attach{Worker: "fake", Protocol: api.Protocol, Session: 1, Slots: 1, Processors: []string{"command:*"}},
 	})
 	return k
 }
 
-func (k *clerk) send(r *pb.SessionRequest) {
+func (k *fakeWorker) send(r *pb.SessionRequest) {
 	k.Helper()
 	if err := k.stream.Send(r); err != nil {
 		k.Fatal(err)
 	}
 }
 
-// next takes a lease, and begins what becomes of it.
-func (k *clerk) next() *pb.Outcome {
+// next takes a lease, and returns a successful outcome for the caller to complete and send.
+func (k *fakeWorker) next() *pb.Outcome {
 	k.Helper()
 	k.send(&pb.SessionRequest{Credit: &pb.Credit{Leases: 1}})
 	for {
-		said, err := k.stream.Recv()
+		response, err := k.stream.Recv()
 		if err != nil {
 			k.Fatal(err)
 		}
-		for _, l := range said.GetGrants() {
+		for _, l := range response.GetGrants() {
 			return &pb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}
 		}
 	}
 }
 
-// does does a whole job by setting records of a file aside.
-func (k *clerk) does(plan *pb.Plan, letters ...*pb.DeadLetter) {
+// runJob plans a job of one batch, and finishes the batch with the given dead letters.
+func (k *fakeWorker) runJob(plan *pb.Plan, letters ...*pb.DeadLetter) {
 	k.Helper()
 	o := k.next()
 	plan.Fragments = []*pb.Fragment{{Path: "/a.csv", Unit: pb.Unit_UNIT_BYTES, Extent: 100}}
@@ -93,19 +93,19 @@ func letter(offset int64, record, message string) *pb.DeadLetter {
 	return l
 }
 
-// badLetters are some of two kinds.
+// badLetters returns three dead letters with two kinds of error.
 func badLetters() []*pb.DeadLetter {
 	broken := letter(30, "\"y\n\xff\",3\n", `exit status 3: jq: error (at <stdin>:1)`)
 	broken.Attempts, broken.Failure.ExitStatus, broken.Failure.Detail = 4, 3, "jq: error (at <stdin>:1)\nCannot index number"
 	return []*pb.DeadLetter{broken, letter(4, "x,lots", `could not convert "lots"`), letter(44, "x,many\n", `could not convert "many"`)}
 }
 
-func TestDeadLettersAreSeenTo(t *testing.T) {
+func TestDeadLetterCommands(t *testing.T) {
 	c := place(t, books).cluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	c.want(c.ask("dead", "list", id), 0, "RECORDS  FIRST  FILE  AT  WHY\n")
 	c.want(c.ask("dead", "show", id), 1, "", "has set no record aside")
-	c.clerk().does(&pb.Plan{
+	c.fakeWorker().runJob(&pb.Plan{
 		Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Delimiter: proto.String(";"), Quote: proto.String(`"`), Escape: proto.String(`"`), Header: proto.Bool(true)},
 		Columns: []*pb.Column{{Name: "k;1"}, {Name: "v"}},
 	}, badLetters()...)
@@ -150,15 +150,14 @@ record    8 B
 	c.want(c.ask("dead", "drop", "nonsense"), 1, "", "nonsense")
 }
 
-// Who waits for a job gets its result, the records that were set aside, and a status
-// that tells of them.
+// submit --wait prints the result, saves the bad records, and exits with status 1.
 func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
 	c := place(t, books).cluster()
 	waited := make(chan outcome, 1)
 	go func() {
 		waited <- c.ask("submit", "--wait", "--command", "cat", "--max-bad", "50%", "--dead-letters", "bad.jsonl", "/a.csv")
 	}()
-	c.clerk().does(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
+	c.fakeWorker().runJob(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
 	c.want(<-waited, 1, "",
 		"3 bad records were set aside; see bad.jsonl", `/a.csv at offset 4: no number (record: "x,lots")`, "and 2 more", "done in")
 	lines, err := os.ReadFile(filepath.Join(c.dir, "bad.jsonl"))
@@ -174,26 +173,26 @@ func TestResultReportsRecordsThatWereSetAside(t *testing.T) {
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	waited := make(chan outcome, 1)
 	go func() { waited <- c.ask("result", "-q", id) }()
-	c.clerk().does(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
+	c.fakeWorker().runJob(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
 	const warning = "3 bad records were set aside"
 	c.want(<-waited, 1, "", warning, "--allow-bad")
 	c.want(c.ask("result", "-q", id), 1, "", warning, "--allow-bad")
 	c.want(c.ask("result", "--allow-bad", id), 0, "", warning)
 }
 
-// Of a record whose end was not kept nothing is exported, and that is said.
-func TestRecordsThatWereCutAreNotExported(t *testing.T) {
+// The export skips a truncated record, with a warning.
+func TestTruncatedRecordsAreNotExported(t *testing.T) {
 	c := place(t, books).cluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	long := letter(4, "the start", "too long")
 	long.RecordBytes = 2_000_009
-	c.clerk().does(&pb.Plan{}, long, letter(5, "whole", "bad"))
+	c.fakeWorker().runJob(&pb.Plan{}, long, letter(5, "whole", "bad"))
 	c.ask("watch", "-q", id)
 	c.want(c.ask("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (/a.csv at offset 4)")
 }
 
-// What a program breaks on is found, mended and run again, in the encoding that the job reads.
-func TestDeadLettersAreMended(t *testing.T) {
+// A record that fails a program is found, exported in the job's encoding, fixed and run again.
+func TestDeadLettersAreFixedAndRerun(t *testing.T) {
 	needSQL(t)
 	c := place(t, map[string]string{
 		"a.csv": "Title\n(of two lines)\nk;v\n" + strings.Repeat("x;1\n", 500) + "\xe9;-1\n" + strings.Repeat("x;1\n", 500),
@@ -209,9 +208,9 @@ func TestDeadLettersAreMended(t *testing.T) {
 		t.Errorf("it lists %s", got)
 	}
 	c.want(c.ask("dead", "export", id, "-o", "bad.csv"), 0, "")
-	mended, err := os.ReadFile(filepath.Join(c.dir, "bad.csv"))
-	if err != nil || string(mended) != "\n\nk;v\n\xe9;-1\n" {
-		t.Fatalf("the file has %q, %v", mended, err)
+	exported, err := os.ReadFile(filepath.Join(c.dir, "bad.csv"))
+	if err != nil || string(exported) != "\n\nk;v\n\xe9;-1\n" {
+		t.Fatalf("the file has %q, %v", exported, err)
 	}
 	if err := os.WriteFile(filepath.Join(c.dir, "bad.csv"), []byte("\n\nk;v\n\xe9;2\n"), 0o644); err != nil {
 		t.Fatal(err)

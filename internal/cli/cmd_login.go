@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// loginServer is the file beside the certificate that says where it was got.
+// loginServer is the file in the login folder that holds the coordinators' addresses.
 const loginServer = "server"
 
 func (a *app) loginCommand() *cobra.Command {
@@ -29,7 +29,7 @@ func (a *app) loginCommand() *cobra.Command {
 		Use: "login token", Short: "Log in to a cluster with a token",
 		Long: `Exchange a token for a certificate. The certificate is kept in
 $XDG_STATE_HOME/millrace and renews itself when you use it. All commands then
-use it and the fleet's coordinators, unless --pki, --tls-cert or --server say
+use it and the cluster's coordinators, unless --pki, --tls-cert or --server say
 otherwise.
 
 The argument is the token, or a file that holds it. The token includes the
@@ -66,10 +66,10 @@ func loginFolder() (string, error) {
 	return filepath.Join(state, "login"), err
 }
 
-// login makes a login in a folder aside, which takes the place of the one before
-// only when it is good.
-func (a *app) login(ctx context.Context, o *clientOptions, said string) error {
-	text, err := tokenIn(said)
+// login exchanges a token for a certificate. It works in a temporary folder, which replaces the
+// previous login only after success.
+func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
+	text, err := readToken(arg)
 	if err != nil {
 		return err
 	}
@@ -91,21 +91,21 @@ func (a *app) login(ctx context.Context, o *clientOptions, said string) error {
 	if err != nil {
 		return failed(err)
 	}
-	aside, err := os.MkdirTemp(filepath.Dir(dir), "login-")
+	staging, err := os.MkdirTemp(filepath.Dir(dir), "login-")
 	if err != nil {
 		return failed(err)
 	}
-	defer os.RemoveAll(aside)
-	own, err := identity.OpenOwn(aside, token)
+	defer os.RemoveAll(staging)
+	own, err := identity.OpenOwn(staging, token)
 	if err != nil {
 		return failed(err)
 	}
 	if err := a.refresh(ctx, own, server); err != nil {
 		return err
 	}
-	err = os.WriteFile(filepath.Join(aside, loginServer), []byte(server+"\n"), 0o600)
+	err = os.WriteFile(filepath.Join(staging, loginServer), []byte(server+"\n"), 0o600)
 	if err = errors.Join(err, os.RemoveAll(dir)); err == nil {
-		err = os.Rename(aside, dir)
+		err = os.Rename(staging, dir)
 	}
 	if err != nil {
 		return failed(err)
@@ -113,13 +113,13 @@ func (a *app) login(ctx context.Context, o *clientOptions, said string) error {
 	return a.print("Logged in at %s as %s\n", server, token.Name())
 }
 
-// sharesServer says whether two lists of servers have one in common.
+// sharesServer reports whether two lists of addresses have one in common.
 func sharesServer(a, b string) bool {
 	known := strings.Split(b, ",")
 	return slices.ContainsFunc(strings.Split(a, ","), func(server string) bool { return slices.Contains(known, server) })
 }
 
-// refresh renews the certificate of a login, if that is due.
+// refresh renews a login's certificate if it is due.
 func (a *app) refresh(ctx context.Context, own *identity.Own, server string) error {
 	err := own.Refresh(ctx, "", a.logger(a.stderr), func() (identity.Conn, error) {
 		client, err := dial(server, own.Files())
@@ -140,15 +140,14 @@ type closableConn struct {
 	io.Closer
 }
 
-// useLogin has a command that was given no certificate use that of the login, and
-// go to its server where it was told of none. A coordinator on this machine alone
-// needs no login, unless that is where it was made.
+// useLogin fills in the login's certificate and addresses, unless the command has its own
+// certificate. For a coordinator on loopback, the login applies only if it came from there.
 func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	dir, err := loginFolder()
 	if err != nil || o.tls.Set() {
-		return nil // without a home there is no login
+		return nil // without a home folder, there is no login
 	}
-	made, err := os.ReadFile(filepath.Join(dir, loginServer))
+	saved, err := os.ReadFile(filepath.Join(dir, loginServer))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -159,7 +158,7 @@ func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	if err != nil {
 		return failed(err)
 	}
-	server := strings.TrimSpace(string(made))
+	server := strings.TrimSpace(string(saved))
 	for _, other := range own.Servers() {
 		if address, err := serverAddresses(other); err == nil && !sharesServer(address, server) {
 			server += "," + address

@@ -38,14 +38,14 @@ store is downloaded, and so is a bad record whose file is missing here. The
 job's program runs with your permissions and without a sandbox, so another
 person's job needs --trust.`
 
-// replayed is which batch is to be replayed.
-type replayed struct {
+// batchChoice selects the batch to replay.
+type batchChoice struct {
 	request *pb.GetBatchRequest
-	letter  int // 0 for none
+	letter  int // the number of a dead letter, or 0
 }
 
 func (a *app) replayCommand() *cobra.Command {
-	var asked string
+	var format string
 	var trust bool
 	cmd := &cobra.Command{
 		Use: "replay ID [BATCH]", Short: "Run one batch of a job on this machine, to debug it", Long: replayLong,
@@ -63,10 +63,10 @@ func (a *app) replayCommand() *cobra.Command {
 		},
 	}
 	o := addClientFlags(cmd)
-	addFormatFlag(cmd, &asked)
+	addFormatFlag(cmd, &format)
 	cmd.Flags().BoolVar(&trust, "trust", false, "run another person's job here, with your permissions")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		which, err := whichBatch(args)
+		which, err := parseBatch(args)
 		if err != nil {
 			return err
 		}
@@ -78,18 +78,18 @@ func (a *app) replayCommand() *cobra.Command {
 			if !trust && conn.isForeign(job) {
 				return failed(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], view.Plain(job.GetUser())))
 			}
-			return a.replay(cmd.Context(), conn, which, asked)
+			return a.replay(cmd.Context(), conn, which, format)
 		})
 	}
 	return cmd
 }
 
-// placed is a part of a file, as messages name it.
-var placed = regexp.MustCompile(`^(?s:(.*):)?([0-9]{1,18})-([0-9]{1,18})$`)
+// placePattern matches FILE:FROM-TO and FROM-TO, as error messages print them.
+var placePattern = regexp.MustCompile(`^(?s:(.*):)?([0-9]{1,18})-([0-9]{1,18})$`)
 
-// whichBatch understands a job's identifier, and what says which of its batches is meant.
-func whichBatch(args []string) (replayed, error) {
-	which := replayed{request: &pb.GetBatchRequest{Id: args[0]}}
+// parseBatch parses the arguments of replay: a job ID, and optionally a batch.
+func parseBatch(args []string) (batchChoice, error) {
+	which := batchChoice{request: &pb.GetBatchRequest{Id: args[0]}}
 	rest := args[1:]
 	switch {
 	case len(rest) == 0:
@@ -101,9 +101,9 @@ func whichBatch(args []string) (replayed, error) {
 		return which, usage("%q is not a batch: use FILE:FROM-TO or letter N", strings.Join(rest, " "))
 	default:
 		place := &pb.Place{File: rest[0]}
-		if parts := placed.FindStringSubmatch(rest[0]); parts != nil {
+		if parts := placePattern.FindStringSubmatch(rest[0]); parts != nil {
 			place.File = parts[1]
-			place.From, _ = strconv.ParseInt(parts[2], 10, 64) // it has digits alone, and few
+			place.From, _ = strconv.ParseInt(parts[2], 10, 64) // the pattern allows only numbers that fit
 			place.To, _ = strconv.ParseInt(parts[3], 10, 64)
 			if place.From >= place.To {
 				return which, usage("the range from %d to %d is empty", place.From, place.To)
@@ -115,7 +115,7 @@ func whichBatch(args []string) (replayed, error) {
 }
 
 // replay fetches a batch and runs it.
-func (a *app) replay(ctx context.Context, conn *connection, which replayed, asked string) error {
+func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, format string) error {
 	var letter *pb.DeadLetter
 	if which.letter > 0 {
 		var err error
@@ -143,7 +143,7 @@ func (a *app) replay(ctx context.Context, conn *connection, which replayed, aske
 		return agent.Replay(ctx, agent.Config{
 			Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultMemory(), TempDir: folder,
 			AllowCommands: command.Allowed{command.Any}, Functions: a.functions, Store: inputs, Logger: a.logger(a.stderr),
-		}, batch, letter, func(o *pb.Outcome, parts []processor.Part) error { return a.tellReplayed(ctx, o, parts, asked) })
+		}, batch, letter, func(o *pb.Outcome, parts []processor.Part) error { return a.printReplayed(ctx, o, parts, format) })
 	})
 	if err == nil || errors.As(err, new(*exitError)) {
 		return err
@@ -151,8 +151,8 @@ func (a *app) replay(ctx context.Context, conn *connection, which replayed, aske
 	return failed(fmt.Errorf("the batch can't be replayed: %w", err))
 }
 
-// tellReplayed writes what a batch has made, or says how it failed.
-func (a *app) tellReplayed(ctx context.Context, o *pb.Outcome, parts []processor.Part, asked string) error {
+// printReplayed prints a batch's output, or its failure.
+func (a *app) printReplayed(ctx context.Context, o *pb.Outcome, parts []processor.Part, format string) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, context.Cause(ctx)}
 	}
@@ -161,7 +161,7 @@ func (a *app) tellReplayed(ctx context.Context, o *pb.Outcome, parts []processor
 		view.WriteFailure(a.stderr, "the batch", o.GetFailure(), jobflags.WithFlagNames)
 		return &exitError{status: statusFailed}
 	}
-	if err := a.writeParts(ctx, parts, asked); err != nil {
+	if err := a.writeParts(ctx, parts, format); err != nil {
 		return err
 	}
 	if !done {
@@ -173,11 +173,11 @@ func (a *app) tellReplayed(ctx context.Context, o *pb.Outcome, parts []processor
 	return nil
 }
 
-// writeParts writes the output of a batch: bytes as they are, and records as a result
-// would be written.
-func (a *app) writeParts(ctx context.Context, parts []processor.Part, asked string) error {
+// writeParts writes a batch's output. Bytes are copied unchanged, and records are formatted like
+// a result.
+func (a *app) writeParts(ctx context.Context, parts []processor.Part, format string) error {
 	out := &output{to: a.stdout}
-	form, err := outputForm{asked, terminalWidth(a.stdout) > 0}.of(&pb.ResultHeader{Format: pb.Format_FORMAT_ARROW}, nil)
+	form, err := outputForm{format, terminalWidth(a.stdout) > 0}.of(&pb.ResultHeader{Format: pb.Format_FORMAT_ARROW}, nil)
 	if err != nil {
 		return err
 	}

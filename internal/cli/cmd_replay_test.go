@@ -9,63 +9,64 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// tells is a program that says what it knows of its batch, and fails over negative numbers.
-const tells = `said="$MILLRACE_JOB $MILLRACE_STAGE $MILLRACE_BATCH $MILLRACE_ATTEMPT $MILLRACE_POSITION $MILLRACE_FILE"
+// envScript prints its batch's environment variables. It fails if the input has a negative number.
+const envScript = `vars="$MILLRACE_JOB $MILLRACE_STAGE $MILLRACE_BATCH $MILLRACE_ATTEMPT $MILLRACE_POSITION $MILLRACE_FILE"
 lines=$(cat)
-case "$lines" in *-1*) echo "$said" >&2; exit 3;; esac
-echo "$said"; echo "$lines"
+case "$lines" in *-1*) echo "$vars" >&2; exit 3;; esac
+echo "$vars"; echo "$lines"
 `
 
-// telling is a cluster with that program, and a table of which a record breaks it.
-func telling(t *testing.T) (c *cluster, job []string) {
+// failingCluster starts a cluster, and returns the flags of a job that runs envScript. One record
+// in a.csv makes the script fail.
+func failingCluster(t *testing.T) (c *cluster, job []string) {
 	rows := strings.Repeat("x;1\n", 300)
-	c = place(t, map[string]string{"a.csv": "k;v\n" + rows + "y;-1\n" + rows, "tells.sh": tells}).cluster()
+	c = place(t, map[string]string{"a.csv": "k;v\n" + rows + "y;-1\n" + rows, "env.sh": envScript}).cluster()
 	c.worker("w1")
-	return c, []string{"--csv-delimiter", ";", "--csv-header", "--retries", "1", "--command", "/bin/sh " + filepath.Join(c.dir, "tells.sh")}
+	return c, []string{"--csv-delimiter", ";", "--csv-header", "--retries", "1", "--command", "/bin/sh " + filepath.Join(c.dir, "env.sh")}
 }
 
-// saidOf is what the program has said when it failed.
-func saidOf(stderr string) string {
-	_, said, _ := strings.Cut(stderr, "  | ")
-	said, _, _ = strings.Cut(said, "\n")
-	return said
+// programStderr returns the first line of the program's standard error from a failure report.
+func programStderr(stderr string) string {
+	_, first, _ := strings.Cut(stderr, "  | ")
+	first, _, _ = strings.Cut(first, "\n")
+	return first
 }
 
-// The batch that ended a job fails here as it did there: with the same input, environment
-// and words. Once it is mended its output comes.
+// A replayed batch fails as it did on the worker, with the same input and environment. After a fix,
+// the replay prints its output.
 func TestTheBatchThatEndedAJobIsReplayed(t *testing.T) {
-	c, job := telling(t)
+	c, job := failingCluster(t)
 	id := c.submit(append(job, "a.csv")...)
 	ended, replayed := c.ask("watch", id), c.ask("replay", id)
-	said := saidOf(ended.stderr)
+	first := programStderr(ended.stderr)
 	c.want(replayed, 1, "", "the batch failed", "status 3")
-	if again := saidOf(replayed.stderr); said == "" || again != said || !strings.HasPrefix(said, id+" ") || !strings.HasSuffix(said, "/a.csv") {
-		t.Errorf("first it said %q, and then %q", said, again)
+	if again := programStderr(replayed.stderr); first == "" || again != first || !strings.HasPrefix(first, id+" ") || !strings.HasSuffix(first, "/a.csv") {
+		t.Errorf("first it printed %q, and then %q", first, again)
 	}
-	c.write("tells.sh", "cat\n")
+	c.write("env.sh", "cat\n")
 	if got := c.ask("replay", id); got.status != 0 || !strings.HasPrefix(got.stdout, "k;v\n") || !strings.Contains(got.stdout, "y;-1\n") {
-		t.Errorf("mended it is %+v", got)
+		t.Errorf("after the fix: %+v", got)
 	}
 }
 
-// A record that was set aside is replayed, also where its file is not.
+// A dead letter can be replayed, even without its file.
 func TestADeadLetterIsReplayed(t *testing.T) {
-	c, job := telling(t)
+	c, job := failingCluster(t)
 	id := c.submit(append(job, "--max-bad", "1", "a.csv")...)
 	c.want(c.ask("watch", "-q", id), 1, "")
-	said := saidOf(c.ask("dead", "show", id).stdout)
+	first := programStderr(c.ask("dead", "show", id).stdout)
 	replayed := c.ask("replay", id, "letter", "1")
 	c.want(replayed, 1, "", "the batch failed", "status 3")
-	if again := saidOf(replayed.stderr); said == "" || again != said {
-		t.Errorf("first it said %q, and then %q", said, again)
+	if again := programStderr(replayed.stderr); first == "" || again != first {
+		t.Errorf("first it printed %q, and then %q", first, again)
 	}
 	if err := os.Remove(filepath.Join(c.dir, "a.csv")); err != nil {
 		t.Fatal(err)
 	}
-	if again := saidOf(c.ask("replay", id, "letter", "1").stderr); again != said {
-		t.Errorf("without its file it says %q", again)
+	if again := programStderr(c.ask("replay", id, "letter", "1").stderr); again != first {
+		t.Errorf("without its file it printed %q", again)
 	}
-	c.write("tells.sh", "cat; echo $MILLRACE_FILE\n")
+	c.write("env.sh", "cat; echo $MILLRACE_FILE\n")
 	c.want(c.ask("replay", id, "letter", "1"), 0, "k;v\ny;-1\n"+filepath.Join(c.dir, "a.csv")+"\n")
 	c.want(c.ask("replay", id, "letter", "2"), 1, "", "there is no record 2")
 }
@@ -81,7 +82,7 @@ func TestAReplayedLetterKeepsItsOffset(t *testing.T) {
 	}
 }
 
-// Any part of a source is replayed with the same bytes, and none of them goes to a sink.
+// Any range of the input can be replayed. The job's output folder doesn't change.
 func TestAPartOfAFileIsReplayed(t *testing.T) {
 	needSQL(t)
 	c := place(t, map[string]string{"a.txt": numbers(100), "b.txt": "b\n"}).cluster()
@@ -117,8 +118,8 @@ func TestABatchOfUploadedFilesIsReplayed(t *testing.T) {
 	c.want(c.ask("replay", id, "a.txt:0-4"), 0, "")
 }
 
-// What a stage after the first one has read is gone with its job.
-func TestWhatCantBeReplayedSaysWhy(t *testing.T) {
+// The input of a later stage is deleted when the job ends, so its batches can't be replayed then.
+func TestReplayErrors(t *testing.T) {
 	needSQL(t)
 	c := ofBooks(t)
 	c.write("two.yaml", "source: {files: ['books/*.txt']}\nretries: 0\nstages:\n  - command: cat\n    name: first\n  - sql: SELECT CASE WHEN median(length(line)) > 0 THEN error('no') END AS x FROM input\n")
@@ -129,17 +130,17 @@ func TestWhatCantBeReplayedSaysWhy(t *testing.T) {
 	c.want(c.ask("replay", id, "letter", "x"), 2, "", "not a record number")
 }
 
-// A batch of a later stage that fails again and again is replayed while its job is paused:
-// what it reads comes from the coordinator.
+// A failing batch of a later stage can be replayed while its job is paused. Its input comes from
+// the coordinator.
 func TestABatchOfALaterStageIsReplayed(t *testing.T) {
 	c := ofBooks(t)
 	c.write("two.yaml", "source: {files: ['books/*.txt']}\nretries: 100\nstages:\n  - command: head -c 100000 /dev/zero\n"+
-		"  - command: wc -c; test -e mended\n    command_options: {shell: true}\n    exchange: collect\n")
+		"  - command: wc -c; test -e fixed\n    command_options: {shell: true}\n    exchange: collect\n")
 	id := c.submit("two.yaml")
 	c.until(id, func(j *pb.Job) bool { return j.GetStats().GetRetries() > 0 })
 	c.want(c.ask("pause", id), 0, id+" paused\n")
 	c.want(c.ask("replay", id), 1, "", "the batch failed", "exited with status 1")
-	c.write("mended", "")
+	c.write("fixed", "")
 	c.want(c.ask("replay", id), 0, "200001\n") // with a newline between the two
 	c.want(c.ask("cancel", id), 0, id+" cancelled\n")
 }

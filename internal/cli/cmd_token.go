@@ -19,8 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// Tokens: how long they are valid when nobody says, and how long a file with one
-// may be, in bytes.
+// The default lifetime of a token, and the maximum size of a token file in bytes.
 const (
 	tokenValidity = time.Hour
 	maxTokenFile  = 64 << 10
@@ -119,7 +118,7 @@ func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err
 	return token, err
 }
 
-// gossipKeys are what workers need for gossip; nil where it is plain.
+// gossipKeys returns the gossip keys for workers, or nil if gossip is not encrypted.
 func (o *tokenOptions) gossipKeys() ([]byte, error) {
 	if o.gossipKeyFile != "" {
 		return os.ReadFile(o.gossipKeyFile)
@@ -131,18 +130,18 @@ func (o *tokenOptions) gossipKeys() ([]byte, error) {
 	return keys, err
 }
 
-// tokenIn is a token, or what the file of that name holds: so it needn't stand in
-// the list of processes.
-func tokenIn(said string) (string, error) {
-	if said == "" || strings.HasPrefix(said, identity.TokenPrefix) {
-		return said, nil
+// readToken takes a token, or the name of a file that holds one, and returns the token. A file
+// keeps the token out of the process list.
+func readToken(arg string) (string, error) {
+	if arg == "" || strings.HasPrefix(arg, identity.TokenPrefix) {
+		return arg, nil
 	}
-	text, err := os.ReadFile(said)
+	text, err := os.ReadFile(arg)
 	if err != nil {
 		return "", usage("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, err)
 	}
 	if len(text) > maxTokenFile {
-		return "", usage("%s has %d bytes, which is too large for a token", said, len(text))
+		return "", usage("%s has %d bytes, which is too large for a token", arg, len(text))
 	}
 	return strings.TrimSpace(string(text)), nil
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// guarded is a coordinator with TLS that signs certificates.
+// guarded starts a coordinator with TLS that can sign certificates.
 func guarded(t *testing.T) *cluster {
 	t.Helper()
 	w := place(t, books)
@@ -22,7 +22,7 @@ func guarded(t *testing.T) *cluster {
 	return w.cluster("--pki", "pki", "--share-store")
 }
 
-// token makes one, in a file.
+// token creates a token and writes it to a file.
 func (c *cluster) token(file string, args ...string) {
 	c.Helper()
 	got := c.ask(append([]string{"token", "create", "--pki", "pki"}, args...)...)
@@ -39,8 +39,8 @@ func (c *cluster) write(file, text string) {
 	}
 }
 
-// A worker and a person join by a line each and run a job; the worker comes back when
-// its token is over; and both are thrown out.
+// A worker and a user join with tokens and run a job. The worker can restart after its token has
+// expired. Finally both are banned.
 func TestJoiningByToken(t *testing.T) {
 	c := guarded(t)
 	c.token("worker.token", "--role", "worker")
@@ -52,17 +52,17 @@ func TestJoiningByToken(t *testing.T) {
 	submit := []string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}
 	c.want(c.ask("login", "worker.token"), 2, "", "is for a worker, but a client or operator token is needed")
 	first := start()
-	c.want(c.run("", submit...), 0, "3\n") // at the server of the login
+	c.want(c.run("", submit...), 0, "3\n") // uses the login's address
 	first.signal(syscall.SIGTERM)
 	if got := first.wait(); got.status != 0 {
 		t.Errorf("%+v", got)
 	}
 
-	over, err := identity.NewToken(identity.AuthorityIn(filepath.Join(c.dir, "pki")), identity.TokenSpec{Name: "old", Roles: []identity.Role{identity.Worker}, Valid: 1})
+	expired, err := identity.NewToken(identity.AuthorityIn(filepath.Join(c.dir, "pki")), identity.TokenSpec{Name: "old", Roles: []identity.Role{identity.Worker}, Valid: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.write("worker.token", over)
+	c.write("worker.token", expired)
 	second, name := start("--join", c.coordinator.told["gossip"]), first.told["name"]
 	if second.told["name"] != name {
 		t.Errorf("it was %s, and is %s", name, second.told["name"])
@@ -75,7 +75,7 @@ func TestJoiningByToken(t *testing.T) {
 		t.Fatalf("%+v", got)
 	}
 	for slices.ContainsFunc(c.workers(), ready) && !t.Failed() {
-		continue // each question is a round trip
+		continue // polls the coordinator
 	}
 	if got := second.wait(); got.status != 1 || !strings.Contains(got.stderr, "banned") {
 		t.Errorf("a worker that was banned: %+v", got)
@@ -88,7 +88,7 @@ func TestJoiningByToken(t *testing.T) {
 	c.want(c.ask("list"), 1, "", "this server wants TLS")
 }
 
-func TestTokensThatCantBe(t *testing.T) {
+func TestInvalidTokens(t *testing.T) {
 	w := place(t, map[string]string{"text": "hello"})
 	w.want(w.run("", "token", "create"), 2, "", "--role is missing")
 	w.want(w.run("", "token", "create", "--role", "client"), 2, "", "--name is missing")

@@ -45,13 +45,13 @@ func TestWeb(t *testing.T) {
 		t.Fatal(err)
 	}
 	b, home := &browser{t, at}, at.Path
-	for said := ""; !strings.Contains(said, "spoken") && !t.Failed(); { // a worker writes it down once the job has ended
-		_, said = b.get(home+"jobs/"+id+"/logs", "")
+	for logs := ""; !strings.Contains(logs, "spoken") && !t.Failed(); { // the worker flushes its log after the job ends
+		_, logs = b.get(home+"jobs/"+id+"/logs", "")
 	}
 	for _, step := range []struct {
 		path, host string
 		status     int
-		says       string
+		want       string
 	}{
 		{"/", "", http.StatusUnauthorized, "The key that"},
 		{"/jobs/" + id, "", http.StatusUnauthorized, "The key that"},
@@ -66,8 +66,8 @@ func TestWeb(t *testing.T) {
 		{"/web.css", "", http.StatusOK, "table"},
 	} {
 		status, text := b.get(step.path, step.host)
-		if status != step.status || !strings.Contains(text, step.says) || status == http.StatusUnauthorized && strings.Contains(text, id) {
-			t.Errorf("%s of %q: status %d, want %d with %s:\n%s", step.path, step.host, status, step.status, step.says, text)
+		if status != step.status || !strings.Contains(text, step.want) || status == http.StatusUnauthorized && strings.Contains(text, id) {
+			t.Errorf("%s of %q: status %d, want %d with %s:\n%s", step.path, step.host, status, step.status, step.want, text)
 		}
 	}
 	c.want(c.ask("web", "--page", "0.0.0.0:7480"), 2, "", "ssh -L")

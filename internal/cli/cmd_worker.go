@@ -28,7 +28,7 @@ import (
 const workerName = "worker"
 
 const workerLong = `Run a worker, which processes batches for a coordinator. Give --join the gossip
-address of any fleet member, or use a --token. The worker prints its name and
+address of any cluster member, or use a --token. The worker prints its name and
 gossip address, and logs to standard error.
 
 Jobs can use only the files below --data-root and the programs listed with
@@ -61,7 +61,7 @@ var workerGroups = []flagGroup{
 	{"Limit resources", []string{"slots", "max-memory", "temp-dir", "temp-bytes"}},
 	{"Addresses", []string{"gossip", "advertise", "gossip-profile"}},
 	{"Security", securityFlags},
-	{"Monitoring", watchFlags},
+	{"Monitoring", monitoringFlags},
 	{"Other flags", []string{"drain-within", "help"}},
 }
 
@@ -75,22 +75,22 @@ func (a *app) workerCommand() *cobra.Command {
 	completeFiles(cmd)
 	for _, name := range []string{"data-root", "temp-dir"} {
 		if err := cmd.MarkFlagDirname(name); err != nil {
-			panic(err) // a flag that is not there
+			panic(err) // the flag doesn't exist
 		}
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.runWorker(cmd.Context(), config) }
 	return cmd
 }
 
-// addWorkerFlags adds the settings of a worker. They are in the configuration
-// once they are settled; workerConfig fills in the rest.
+// addWorkerFlags adds a worker's flags, and returns the configuration that they set.
+// workerConfig completes it.
 func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	c := &server.Config{
 		DrainWithin: session.DefaultDrain, TempBytes: agent.DefaultTempBytes,
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any fleet member; host names are resolved again periodically")
+	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any cluster member; host names are resolved again periodically")
 	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name; cordons apply to this name")
 	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
 	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
@@ -105,14 +105,14 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")
 	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
 	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "the address for gossip")
-	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
+	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
 	f.Secret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
-	addWatchFlags(f, &c.Watch)
+	addMonitoringFlags(f, &c.Watch)
 	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long a drain waits for running batches")
 	return c
 }
 
-// checkLabel refuses what no worker can carry.
+// checkLabel rejects a label that is too long.
 func checkLabel(name, v string) error {
 	if len(name) > api.MaxLabelBytes || len(v) > api.MaxLabelBytes {
 		return fmt.Errorf("%s=%s: a label's name and value can have at most %d bytes each", name, v, api.MaxLabelBytes)
@@ -120,7 +120,7 @@ func checkLabel(name, v string) error {
 	return nil
 }
 
-// workerConfig fills in what flags don't say.
+// workerConfig fills in the defaults, and the fields that no flag sets.
 func (a *app) workerConfig(c *server.Config) error {
 	if len(c.Join) == 0 && c.Token == "" {
 		c.Join = []string{defaultGossip}
@@ -146,12 +146,12 @@ func (a *app) workerConfig(c *server.Config) error {
 }
 
 func (a *app) runWorker(ctx context.Context, c *server.Config) error {
-	a.tellStrangers()
+	a.warnUnknownVariables()
 	if err := a.workerConfig(c); err != nil {
 		return err
 	}
 	var err error
-	if c.Token, err = tokenIn(c.Token); err != nil {
+	if c.Token, err = readToken(c.Token); err != nil {
 		return err
 	}
 	duckdb.SetCeiling(c.MemoryBytes)
@@ -161,26 +161,26 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 			debug.SetGCPercent(workerGC)
 		}
 	}
-	a.patient.Store(true)
+	a.drains.Store(true)
 	s, err := server.New(ctx, *c)
 	if err != nil {
-		return notStarted(ctx, err)
+		return startError(ctx, err)
 	}
-	err = a.tellProcess([]fact{{"name", s.Name()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
+	err = a.printFacts([]fact{{"name", s.Name()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
 	if err != nil {
 		return failed(err)
 	}
 	defer context.AfterFunc(ctx, func() { s.Drain(0) })()
-	err = s.Run(a.hurry)
-	if err != nil || a.hurry.Err() != nil {
-		return a.stoppedOr(a.hurry, err)
+	err = s.Run(a.stopNow)
+	if err != nil || a.stopNow.Err() != nil {
+		return a.stopError(a.stopNow, err)
 	}
 	return nil
 }
 
-// stoppedOr is how a process ends that was not able to go on: by a signal, if
-// one ended ctx, or with the error.
-func (a *app) stoppedOr(ctx context.Context, err error) error {
+// stopError returns the error for a worker that stopped early: the exit status of the signal if
+// one cancelled ctx, and otherwise err.
+func (a *app) stopError(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, nil}
 	}
@@ -190,16 +190,16 @@ func (a *app) stoppedOr(ctx context.Context, err error) error {
 	return failed(err)
 }
 
-// notStarted is why a process could not be made: of a wrong setting, unless it
-// is the network, or a signal.
-func notStarted(ctx context.Context, err error) error {
+// startError returns the error for a process that could not start. It blames the settings, unless
+// the cause is a signal or the network.
+func startError(ctx context.Context, err error) error {
 	var network *net.OpError
 	var names *net.DNSError
 	var address *net.AddrError
 	switch status, ok := isInterrupted(ctx); {
 	case ok:
 		return &exitError{status, nil}
-	case errors.As(err, &address): // no network has it
+	case errors.As(err, &address): // a malformed address is a wrong setting
 	case errors.As(err, &network), errors.As(err, &names):
 		return failed(err)
 	}

@@ -20,10 +20,10 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// connectWithin bounds one attempt to reach a coordinator.
+// connectWithin is the timeout of one attempt to reach a coordinator.
 const connectWithin = 5 * time.Second
 
-// clientOptions say which coordinator a command talks to, and as whom.
+// clientOptions are the address of the coordinators, and the credentials to use.
 type clientOptions struct {
 	server string
 	pki    string
@@ -55,7 +55,7 @@ func addServerFlag(f settings.Flags, o *clientOptions) {
 		"coordinator addresses, separated by commas; the port defaults to 7400")
 }
 
-// connection leads to a coordinator.
+// connection is a client of the coordinators, with the addresses and the certificate that it uses.
 type connection struct {
 	*api.Client
 	server string
@@ -72,7 +72,7 @@ func (conn *connection) isForeign(job *pb.Job) bool {
 	return err != nil || keeper.Name() != job.GetUser()
 }
 
-// connect makes a link. Nothing is sent yet, unless the certificate is to be renewed.
+// connect creates a connection. It sends nothing, unless the login's certificate is due for renewal.
 func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error) {
 	if o.pki != "" {
 		if err := usePKI(o.pki, identity.Operator, &o.tls); err != nil {
@@ -93,7 +93,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	return &connection{client, server, o.tls}, nil
 }
 
-// dial makes a client of the coordinators at some addresses.
+// dial creates a client for a comma-separated list of coordinators.
 func dial(server string, files identity.Files) (*api.Client, error) {
 	options := []api.DialOption{api.WithGRPC(
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
@@ -112,20 +112,20 @@ func dial(server string, files identity.Files) (*api.Client, error) {
 	return client, nil
 }
 
-// serverAddresses are the addresses in --server, each with its port.
-func serverAddresses(said string) (string, error) {
-	servers := strings.Split(said, ",")
+// serverAddresses checks the addresses in --server, and adds missing ports.
+func serverAddresses(list string) (string, error) {
+	servers := strings.Split(list, ",")
 	for i, one := range servers {
 		address, err := serverAddress(strings.TrimSpace(one))
 		if err != nil {
-			return "", usage("--server %q: %w", said, err)
+			return "", usage("--server %q: %w", list, err)
 		}
 		servers[i] = address
 	}
 	return strings.Join(servers, ","), nil
 }
 
-// serverAddress is HOST:PORT of a coordinator, of which the port may be left out.
+// serverAddress checks one address, and returns it as HOST:PORT.
 func serverAddress(text string) (string, error) {
 	host, port, err := net.SplitHostPort(text)
 	if err != nil {
@@ -141,7 +141,7 @@ func serverAddress(text string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
-// callError is an error of a call as its user needs it.
+// callError adds an exit status to the error of a call, and advice if no coordinator answered.
 func (conn *connection) callError(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, context.Cause(ctx)}
@@ -161,8 +161,7 @@ func (conn *connection) callError(ctx context.Context, err error) error {
 	return failed(err)
 }
 
-// transportMessage is what an error of a connection says, without gRPC's own words
-// around it.
+// transportMessage returns the message of a connection error, without gRPC's wrapping.
 func transportMessage(err error) string {
 	_, text, found := strings.Cut(err.Error(), `desc = "transport: `)
 	if !found {
@@ -171,7 +170,7 @@ func transportMessage(err error) string {
 	return strings.TrimPrefix(strings.TrimSuffix(text, `"`), "Error while dialing: ")
 }
 
-// withConnection runs what a command does over a link.
+// withConnection connects, calls do, and closes the connection.
 func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*connection) error) error {
 	conn, err := a.connect(ctx, o)
 	if err != nil {
@@ -181,7 +180,7 @@ func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*con
 	return do(conn)
 }
 
-// connected adds the client flags to a command, and makes it run do over a link.
+// connected adds the client flags to a command, and makes it call do with a connection.
 func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
 	o := addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -11,16 +11,16 @@ import (
 	"github.com/millrace/millrace/internal/cli/jobflags"
 )
 
-// helpWidth is how wide a help text may be, in cells.
+// helpWidth is the maximum width of a help text, in characters.
 const helpWidth = 80
 
-// flagGroup are flags that belong together in the help of a command.
+// flagGroup is a titled section of flags in a command's full help.
 type flagGroup struct {
 	title string
 	flags []string
 }
 
-// otherLimits stands in a group for the flags of a job's limits that no group names.
+// otherLimits is a placeholder in a group. It expands to the limit flags that no group names.
 const otherLimits = "limits.*"
 
 // runGroups are the flags of `run` by task, the most used first.
@@ -39,7 +39,7 @@ var runGroups = []flagGroup{
 		"csv-null", "csv-null-padding", "csv-decimal", "csv-thousands", "csv-date-format", "csv-timestamp-format", "csv-strict"}},
 }
 
-// usageTemplate is cobra's own, but for flags that are wrapped.
+// usageTemplate returns cobra's template, changed to wrap the descriptions of flags.
 func usageTemplate(cmd *cobra.Command) string {
 	wrapped := fmt.Sprintf("FlagUsagesWrapped %d", helpWidth)
 	return strings.ReplaceAll(cmd.UsageTemplate(), "FlagUsages ", wrapped+" ")

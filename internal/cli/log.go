@@ -5,7 +5,7 @@ import (
 	"log/slog"
 )
 
-// logName is the flag of the log's level.
+// logName is the flag that sets the log level.
 const logName = "log"
 
 // The values of --log and --log-format.
@@ -14,24 +14,24 @@ var (
 	logFormats = []string{"text", "json"}
 )
 
-// setLevel takes on the level that was asked for, or else the command's own.
+// setLevel applies --log, or the command's default level.
 func (a *app) setLevel(command string) error {
 	if a.logLevel != "" {
 		return a.level.UnmarshalText([]byte(a.logLevel))
 	}
-	a.level = usualLevel(command)
+	a.level = defaultLevel(command)
 	return nil
 }
 
-// usualLevel is what a command logs from when nobody says.
-func usualLevel(command string) slog.Level {
+// defaultLevel returns a command's log level without --log.
+func defaultLevel(command string) slog.Level {
 	if command == coordinatorName || command == workerName {
 		return slog.LevelInfo
 	}
 	return slog.LevelWarn
 }
 
-// logger writes what coordinator and worker have to say.
+// logger returns a logger with the level of --log and the format of --log-format.
 func (a *app) logger(to io.Writer) *slog.Logger {
 	options := &slog.HandlerOptions{Level: a.level}
 	if a.logFormat == "json" {

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// actAsMillrace makes the test's own binary a millrace with a few functions: the
-// command line is tested as real processes, and nothing has to be built for it.
+// actAsMillrace is the variable that makes the test binary run as millrace, with a few functions.
+// The tests thus start real processes without building a binary.
 const actAsMillrace = "MILLRACE_TEST_MAIN"
 
 func TestMain(m *testing.M) {
@@ -45,25 +45,24 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// patience bounds a process that hangs; it is never waited for otherwise.
+// patience is the time after which a process counts as hung, and is killed.
 const patience = 5 * time.Minute
 
-// world is a folder to run processes in.
+// world is the working folder and the temporary folder for a test's processes.
 type world struct {
 	*testing.T
 	dir  string
 	temp string
 }
 
-// place is alone for a test that runs beside others.
+// place is like alone, and also marks the test as parallel.
 func place(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	t.Parallel()
 	return alone(t, files)
 }
 
-// alone makes a world with files. When the test ends, no process may have left
-// anything in the folder for temporary files.
+// alone creates a world with the given files. The test fails if a process leaves temporary files.
 func alone(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	w := &world{t, t.TempDir(), t.TempDir()}
@@ -79,13 +78,13 @@ func alone(t *testing.T, files map[string]string) *world {
 	t.Cleanup(func() {
 		left, err := os.ReadDir(w.temp)
 		if err != nil || len(left) > 0 {
-			t.Errorf("left among the temporary files: %v %v", left, err)
+			t.Errorf("leftover temporary files: %v %v", left, err)
 		}
 	})
 	return w
 }
 
-// command is a process that has not been started.
+// command returns a millrace process that has not been started.
 func (w *world) command(args ...string) *exec.Cmd {
 	w.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
@@ -100,7 +99,7 @@ func (w *world) command(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// outcome is what a process left.
+// outcome is a finished process's output and exit status.
 type outcome struct {
 	stdout, stderr string
 	status         int
@@ -121,10 +120,10 @@ func (w *world) finish(cmd *exec.Cmd) outcome {
 		cmd.Stdout = &stdout
 	}
 	cmd.Stderr = &stderr
-	return w.judge(cmd, cmd.Run(), &stdout, &stderr)
+	return w.outcomeOf(cmd, cmd.Run(), &stdout, &stderr)
 }
 
-func (w *world) judge(cmd *exec.Cmd, err error, stdout, stderr *bytes.Buffer) outcome {
+func (w *world) outcomeOf(cmd *exec.Cmd, err error, stdout, stderr *bytes.Buffer) outcome {
 	w.Helper()
 	var exit *exec.ExitError
 	if err != nil && !errors.As(err, &exit) {
@@ -133,16 +132,15 @@ func (w *world) judge(cmd *exec.Cmd, err error, stdout, stderr *bytes.Buffer) ou
 	return outcome{stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()}
 }
 
-// want checks an outcome: the status, all of standard output, and what must be
-// said on standard error.
-func (w *world) want(got outcome, status int, stdout string, said ...string) {
+// want checks the exit status, all of standard output, and parts of standard error.
+func (w *world) want(got outcome, status int, stdout string, inStderr ...string) {
 	w.Helper()
 	if got.status != status || got.stdout != stdout {
 		w.Errorf("status %d, want %d; output:\n%s\nwant:\n%s\nerrors:\n%s", got.status, status, got.stdout, stdout, got.stderr)
 	}
-	for _, text := range said {
+	for _, text := range inStderr {
 		if !strings.Contains(got.stderr, text) {
-			w.Errorf("%q is not said in:\n%s", text, got.stderr)
+			w.Errorf("%q is not in:\n%s", text, got.stderr)
 		}
 	}
 }

@@ -14,7 +14,7 @@ import (
 // gossipProfiles are the values of --gossip-profile.
 var gossipProfiles = []string{"local", "lan", "wan"}
 
-// addTLSFlags adds the files of a certificate.
+// addTLSFlags adds the flags for a certificate, its key and its authority.
 func addTLSFlags(f settings.Flags, files *identity.Files) {
 	f.Text(&files.Cert, "tls-cert", "file", "", "this process's certificate for mutual TLS, in PEM")
 	f.Text(&files.Key, "tls-key", "file", "", "the private key of --tls-cert")
@@ -25,7 +25,7 @@ func addPKIFlag(f settings.Flags, folder *string) {
 	f.Text(folder, "pki", "folder", "", "the key folder from millrace certs; a client uses its operator certificate")
 }
 
-// usePKI fills in the files that no flag has named with a role's files in a key folder.
+// usePKI fills in the certificate files that no flag has set, from a role's files in a key folder.
 func usePKI(folder string, role identity.Role, files *identity.Files) error {
 	in := mtls.FilesIn(folder, string(role))
 	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}
@@ -35,14 +35,14 @@ func usePKI(folder string, role identity.Role, files *identity.Files) error {
 	return nil
 }
 
-// exposure are the settings of a process that others reach.
-type exposure struct {
+// networkSettings are the flags that coordinators and workers share, for accepting connections.
+type networkSettings struct {
 	advertise, gossipKeyFile, gossipProfile *string
 	insecure                                *bool
 	tls                                     *identity.Files
 }
 
-func addExposureFlags(f settings.Flags, e exposure, advertise string) {
+func addNetworkFlags(f settings.Flags, e networkSettings, advertise string) {
 	f.Text(e.advertise, "advertise", "host[:port]", advertise, "the address that other machines use to reach this process")
 	f.Text(e.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file; the first key is used for sending")
 	f.Choice(e.gossipProfile, "gossip-profile", "chosen by address", "the network type, which sets how fast gossip detects a dead member", gossipProfiles...)
@@ -50,15 +50,15 @@ func addExposureFlags(f settings.Flags, e exposure, advertise string) {
 	f.Switch(e.insecure, "insecure", "listen on the network without TLS or a gossip key; anyone who can connect gets full control")
 }
 
-// securityFlags names the flags that the functions above add, for a command's help.
+// securityFlags are the flags in the Security group of the help.
 var securityFlags = []string{"tls-cert", "tls-key", "tls-ca", "gossip-key-file", "insecure"}
 
-// completeFiles has shells complete the files and names of security.
+// completeFiles makes shells complete the values of the security flags that a command has.
 func completeFiles(cmd *cobra.Command) {
 	for _, name := range []string{"tls-cert", "tls-key", "tls-ca", "gossip-key-file"} {
 		if cmd.Flags().Lookup(name) != nil {
 			if err := cmd.MarkFlagFilename(name); err != nil {
-				panic(err) // a flag that is not there
+				panic(err) // the flag doesn't exist
 			}
 		}
 	}

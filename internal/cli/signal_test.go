@@ -54,7 +54,7 @@ func TestInterruptCancels(t *testing.T) {
 			if err := cmd.Process.Signal(signal); err != nil {
 				t.Fatal(err)
 			}
-			got := w.judge(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
+			got := w.outcomeOf(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
 			w.want(got, 128+int(signal), "", "interrupted")
 			w.gone("sleep")
 		})
@@ -112,7 +112,7 @@ func TestClosedPipeEndsQuietly(t *testing.T) {
 		t.Fatalf("%q, %v", line, err)
 	}
 	stdout.Close()
-	got := w.judge(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
+	got := w.outcomeOf(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
 	w.want(got, 0, "")
 	if got.stderr != "" {
 		t.Errorf("said: %s", got.stderr)

@@ -15,8 +15,8 @@ import (
 // manyFiles is too many files for an inline plan.
 const manyFiles = api.MaxInlineFiles + 100
 
-// ofManyFiles is a world whose files have one line of numbers each. The program picky breaks on
-// one of them.
+// ofManyFiles creates a world whose files have one line of numbers each. The program picky fails
+// on one of them.
 func ofManyFiles(t *testing.T) *world {
 	files := map[string]string{"broken": "n1050\n", "picky.sh": picky}
 	for i := range manyFiles {
@@ -66,7 +66,7 @@ func TestManyFilesAreRetried(t *testing.T) {
 	c.want(c.ask("retry", other), 1, "", "the input has changed")
 }
 
-// The job fails at first over a record, so that a new worker can continue it after the damage.
+// A bad record fails the job first, so that a new worker can continue it after the damage.
 func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
 	c := ofManyFiles(t).cluster("--store", "store")
 	first := c.worker("w1", "--slots", "1")

@@ -61,7 +61,7 @@ func TestQueriesNameFiles(t *testing.T) {
 			query: `SELECT country, min(year) AS y, count(*) AS k FROM input JOIN 'orders/' USING (id) GROUP BY ALL ORDER BY ALL`, args: []string{"customers.csv"},
 			duckdb: `SELECT country, min(year) AS y, count(*) AS k FROM 'customers.csv' JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL`,
 		},
-		{ // the flags are defaults for the tables that they fit
+		{ // input flags apply to every table of a matching format
 			query: `SELECT c.id || 'x' AS v, typeof(c.id) AS t, count(*) AS k FROM 'orders/' o, 'customers.csv' c, 'rates.dat' GROUP BY ALL ORDER BY ALL`, args: []string{"--types", "id VARCHAR", "--csv-delimiter", ","},
 			duckdb: `SELECT id || 'x' AS v, 'VARCHAR' AS t, 300 AS k FROM 'customers.csv' ORDER BY ALL`,
 		},
@@ -100,13 +100,13 @@ func TestATableRestartsItsJob(t *testing.T) {
 	w.want(w.run("", "run", "--sql", "SELECT sum(v) AS s FROM input, 't.csv'", "a.txt"), 0, fmt.Sprintf("s\n%d.5\n", rows), "--table-option 't.csv.types=v DOUBLE'")
 }
 
-func TestNamedFilesOnAFleet(t *testing.T) {
+func TestNamedFilesOnACluster(t *testing.T) {
 	w, answer := shop(t)
 	c := w.cluster()
 	c.worker("w")
 	c.want(c.ask("submit", "--wait", "--sql", salesByLand), 0, answer(salesByLand))
 
-	outside := t.TempDir() // of the worker's data root
+	outside := t.TempDir() // outside the worker's data root
 	for name, text := range map[string]string{"1.csv": "id,secret\n1,a\n", "k.csv": "id,secret\n2,b\n"} {
 		if err := os.WriteFile(filepath.Join(outside, name), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
@@ -119,7 +119,7 @@ func TestNamedFilesOnAFleet(t *testing.T) {
 	c.want(c.ask("submit", "--wait", "--upload", "--sql", joined), 0, answer(joined))
 	scanned := "SELECT secret, count(n) AS k FROM '" + outside + "/*.csv' FULL JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL"
 	c.want(c.ask("submit", "--wait", "--upload", "--partitions", "2", "--sql", scanned), 0, answer(scanned))
-	// DuckDB finds no table of the second name, and would read the file. The first has a Kelvin sign.
+	// The first name has a Kelvin sign. DuckDB finds no table with the second name, and would read the file.
 	hidden := "SELECT 1 FROM input, \"" + outside + "/\u212a.csv\", (FROM VALUES (1) v(x), \"" + outside + "/k.csv\") WHERE missing"
 	c.want(c.ask("submit", "--wait", "--table", outside+"/\u212a.csv=customers.csv", "--sql", hidden, "customers.csv"), 1, "", "there is no table")
 	for _, query := range []string{joined, "FROM 'link/1.csv'", "FROM 'customers.csv', read_csv('" + outside + "/1.csv')"} {

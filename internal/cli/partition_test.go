@@ -63,7 +63,7 @@ func TestEachValueGetsOneFileInSourceOrder(t *testing.T) {
 	}
 }
 
-// oddValues are SQL literals with their folders, which are DuckDB's except for texts that spell NULL.
+// oddValues are SQL literals with their folder names. The names match DuckDB's, except for texts that spell NULL.
 var oddValues = [][2]string{
 	{"NULL", "__HIVE_DEFAULT_PARTITION__"}, {"''", ""}, {"'null'", "%6Eull"}, {"'__HIVE_DEFAULT_PARTITION__'", "%5F_HIVE_DEFAULT_PARTITION__"},
 	{"'../../x'", "..%2F..%2Fx"}, {"'..'", ".."}, {"'a=b'", "a%3Db"}, {"'50%'", "50%25"}, {"'%41'", "%2541"}, {"'é +'", "%C3%A9%20%2B"},

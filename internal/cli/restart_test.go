@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// late returns a text whose last lines lie behind the sample.
+// late returns a text whose last lines come after the sample.
 func late(header, usual string, last ...string) string {
 	return header + strings.Repeat(usual, 3<<20/len(usual)) + strings.Join(last, "\n") + "\n"
 }
@@ -155,7 +155,7 @@ func TestARestartWithEveryInputAndOutput(t *testing.T) {
 	}
 }
 
-func TestARestartOnAFleet(t *testing.T) {
+func TestARestartOnACluster(t *testing.T) {
 	needSQL(t)
 	c := place(t, map[string]string{"a.csv": lateCSV("94107", "01220")}).cluster()
 	c.worker("w1")

@@ -34,7 +34,7 @@ def f(line):
 func TestTablesBesideTheInput(t *testing.T) {
 	needSQL(t)
 	w := place(t, map[string]string{"in.txt": "2\n", "f.py": lookUp, "u.csv": "id\n1\n"})
-	outside := t.TempDir() // of the worker's data root
+	outside := t.TempDir() // outside the worker's data root
 	for name, text := range map[string]string{"words.txt": "a\nthe\n", "users/land=AT/1.csv": "id;n\n1;0\n", "users/land=DE/1.csv": "id;n\n2;0\n"} {
 		path := filepath.Join(outside, name)
 		if os.MkdirAll(filepath.Dir(path), 0o700) != nil || os.WriteFile(path, []byte(text), 0o600) != nil {

@@ -14,8 +14,8 @@ import (
 	"testing"
 )
 
-// started starts a job whose program says that it runs, and waits until it does.
-// It gives back the process, with the rest of its output and its errors.
+// started starts a job, and waits until its program is running. It returns the process, with the rest
+// of its standard output and standard error.
 func (w *world) started(args ...string) (*exec.Cmd, io.Reader, *bytes.Buffer) {
 	w.Helper()
 	cmd := w.command(args...)
@@ -61,7 +61,7 @@ func TestInterruptCancels(t *testing.T) {
 	}
 }
 
-// A function that never returns can't be ended, but the process can.
+// A second signal ends the process, even if a function never returns.
 func TestTheSecondSignalEndsAtOnce(t *testing.T) {
 	w := place(t, books)
 	cmd, _, _ := w.started("run", "--function", "forever", "books/a.txt")
@@ -70,14 +70,14 @@ func TestTheSecondSignalEndsAtOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	cmd.Wait() // its status says how it ended
+	cmd.Wait() // the exit status is checked below
 	if status := cmd.ProcessState.ExitCode(); status != 130 && status != 143 {
 		t.Errorf("status %d", status)
 	}
-	w.run("", "run", "-q", "--command", "cat", "books/a.txt") // cleans up after it
+	w.run("", "run", "-q", "--command", "cat", "books/a.txt") // removes the first process's temporary files
 }
 
-// gone checks that no process of this test's is left that runs a command.
+// gone checks that this test has left no process that runs the given command.
 func (w *world) gone(command string) {
 	w.Helper()
 	processes, err := filepath.Glob("/proc/[0-9]*/cwd")
@@ -95,7 +95,7 @@ func (w *world) gone(command string) {
 	}
 }
 
-// Whoever reads may stop: that is no error, and nothing goes on.
+// If the reader closes the pipe, the job stops without an error.
 func TestClosedPipeEndsQuietly(t *testing.T) {
 	w := place(t, books)
 	cmd := w.command("run", "--shell", "--command", "yes | head -c 100000000", "books")
@@ -120,7 +120,7 @@ func TestClosedPipeEndsQuietly(t *testing.T) {
 	w.gone("yes")
 }
 
-func TestFullDiskIsToldOfTheResult(t *testing.T) {
+func TestFullDiskUnderTheResultIsReported(t *testing.T) {
 	full, err := os.OpenFile("/dev/full", os.O_WRONLY, 0)
 	if err != nil {
 		t.Skipf("no /dev/full: %v", err)
@@ -132,8 +132,8 @@ func TestFullDiskIsToldOfTheResult(t *testing.T) {
 	w.want(w.finish(cmd), 1, "", "write the result", "no space left")
 }
 
-// What commands print must arrive, but for who has read enough.
-func TestWhatIsPrintedArrives(t *testing.T) {
+// A failed write to standard output is an error, unless the reader has closed the pipe.
+func TestFailedWritesAreReported(t *testing.T) {
 	full, err := os.OpenFile("/dev/full", os.O_WRONLY, 0)
 	if err != nil {
 		t.Skipf("no /dev/full: %v", err)
@@ -158,14 +158,14 @@ func TestWhatIsPrintedArrives(t *testing.T) {
 	}
 }
 
-// A process that is killed leaves its folder to the next one.
+// The next run removes the temporary folder of a process that was killed.
 func TestTheNextRunCleansUp(t *testing.T) {
 	w := place(t, books)
 	cmd, _, _ := w.started("run", "--shell", "--command", hangs, "books/a.txt")
 	if err := cmd.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	cmd.Wait() // it was killed, and says so
+	cmd.Wait() // the error only reports the kill
 	if left, err := os.ReadDir(w.temp); err != nil || len(left) != 1 {
 		t.Fatalf("left by the dead: %v %v", left, err)
 	}

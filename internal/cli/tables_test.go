@@ -148,7 +148,7 @@ func TestSubmitUploadsPipesAndTables(t *testing.T) {
 	needSQL(t)
 	c := place(t, nil).cluster()
 	c.worker("w")
-	outside := filepath.Join(t.TempDir(), "t.parquet") // of the worker's data root
+	outside := filepath.Join(t.TempDir(), "t.parquet") // outside the worker's data root
 	c.want(c.run("k,n\nb,7\n", "run", "--format", "csv", "--sql", "FROM input", "-", "-o", outside), 0, "")
 	c.feed([]string{"k,n", "a,2", "b,3"}, "table", "in.csv")
 	c.want(c.ask("submit", "--sql", "FROM input", "in.csv"), 2, "", "the pipe in.csv", "--upload")

@@ -1,10 +1,15 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/dispatch"
@@ -13,22 +18,41 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/filelist"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/overflow"
 )
 
-// Check verifies the log, its snapshots, and that every object that a job needs exists and has its
-// size. It changes nothing. An error means that the store could not be read.
+// checksAtOnce is how many objects Check reads at a time.
+const checksAtOnce = 16
+
+// Check verifies the log, its snapshots, and the checksums of all other objects. It also checks that
+// every object that a job needs exists and has its size. It changes nothing. An error means that
+// the store could not be read.
 func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
+	var jobs []*state.Job
 	for range 3 { // a running coordinator may delete objects during the check
-		if report, err = check(ctx, s); err != nil || len(report.Findings) == 0 {
+		if report, jobs, err = replayLog(ctx, s); err == nil {
+			err = findMissing(ctx, s, jobs, &report)
+		}
+		if err != nil || len(report.Findings) == 0 {
 			break
 		}
+	}
+	if err == nil {
+		err = findDamaged(ctx, s, jobs, &report)
 	}
 	return report, err
 }
 
-func check(ctx context.Context, s store.Store) (log.Report, error) {
+// CheckLog is Check for only the log and its snapshots.
+func CheckLog(ctx context.Context, s store.Store) (log.Report, error) {
+	report, _, err := replayLog(ctx, s)
+	return report, err
+}
+
+// replayLog checks the log, and returns the jobs in it.
+func replayLog(ctx context.Context, s store.Store) (log.Report, []*state.Job, error) {
 	var replica dispatch.Replica
 	var replicaErr error // the first error of the replica
 	report, err := log.Check(ctx, s, func(n consensus.News) {
@@ -41,45 +65,124 @@ func check(ctx context.Context, s store.Store) (log.Report, error) {
 			}
 		}
 	})
-	find := func(object, problem string, more ...any) {
-		report.Findings = append(report.Findings, log.Finding{Object: object, Problem: fmt.Sprintf(problem, more...)})
-	}
-	if err != nil {
-		return report, err
-	}
-	if errors.Is(replicaErr, state.ErrNewer) { // the store may be intact
-		return report, replicaErr
-	}
-	if replicaErr != nil {
+	switch {
+	case err != nil:
+		return report, nil, err
+	case errors.Is(replicaErr, state.ErrNewer): // the store may be intact
+		return report, nil, replicaErr
+	case replicaErr != nil:
 		report.Readable = false
-		find("log", "its entries are inconsistent: %v", replicaErr)
-		return report, nil
+		report.Findings = append(report.Findings, log.Finding{Object: "log", Problem: fmt.Sprintf("its entries are inconsistent: %v", replicaErr)})
+		return report, nil, nil
 	}
+	return report, replica.State.Jobs, nil
+}
+
+// findMissing reports the objects that jobs need, and that are gone or have the wrong size.
+func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *log.Report) error {
 	sizes := make(map[string]int64)
 	for object, err := range s.List(ctx, output.Root, "") {
 		if err != nil {
-			return report, fmt.Errorf("list the outputs of jobs: %w", err)
+			return fmt.Errorf("list the outputs of jobs: %w", err)
 		}
 		sizes[object.Name] = object.Size
 	}
-	for _, job := range replica.State.Jobs {
+	for _, job := range jobs {
 		uploads, err := neededUploads(ctx, s, job)
-		damaged := errors.Is(err, overflow.ErrDamaged)
-		if err != nil && !damaged {
-			return report, fmt.Errorf("read the spec of job %d: %w", job.ID, err)
+		if err != nil && !errors.Is(err, store.ErrDamaged) { // findDamaged reports a damaged spec
+			return fmt.Errorf("read the spec of job %d: %w", job.ID, err)
 		}
 		for _, o := range slices.AppendSeq(uploads, job.Objects()) {
+			finding := log.Finding{Object: o.Object, Problem: "it is gone, and a job needs it"}
 			size, found := sizes[o.Object]
-			if !found {
-				find(o.Object, "it is gone, and a job needs it")
-			} else if size != o.ObjectBytes {
-				find(o.Object, "it has %d bytes, and was written with %d", size, o.ObjectBytes)
-			} else if damaged && o.Object == job.StoredSpec().GetObject() {
-				find(o.Object, "its content differs from its checksum")
+			if found {
+				finding.Problem = fmt.Sprintf("it has %d bytes, and was written with %d", size, o.ObjectBytes)
+			}
+			if !found || size != o.ObjectBytes {
+				report.Findings = append(report.Findings, finding)
 			}
 		}
 	}
-	return report, nil
+	return nil
+}
+
+// findDamaged reads the probes and the objects of jobs, and reports those that are damaged.
+func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *log.Report) error {
+	lists, reported := map[string]*pb.FileList{}, map[string]bool{}
+	for _, job := range jobs {
+		if list := job.Plan.GetFileList(); list != nil {
+			lists[list.Object] = list
+		}
+	}
+	for _, f := range report.Findings {
+		reported[f.Object] = true
+	}
+	var mu sync.Mutex
+	var found []log.Finding
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(checksAtOnce)
+	for _, prefix := range []string{output.Root, probes} {
+		for object, err := range s.List(ctx, prefix, "") {
+			if err != nil {
+				return cmp.Or(group.Wait(), fmt.Errorf("list the store: %w", err))
+			}
+			if reported[object.Name] {
+				continue
+			}
+			group.Go(func() error {
+				problem, err := problemOf(ctx, s, object, lists[object.Name])
+				if problem != "" {
+					mu.Lock()
+					defer mu.Unlock()
+					found = append(found, log.Finding{Object: object.Name, Problem: problem})
+				}
+				return err
+			})
+		}
+	}
+	err := group.Wait()
+	slices.SortFunc(found, func(a, b log.Finding) int { return strings.Compare(a.Object, b.Object) })
+	report.Findings = append(report.Findings, found...)
+	return err
+}
+
+// problemOf returns how an object is damaged, or "" if it is intact or was deleted meanwhile.
+func problemOf(ctx context.Context, s store.Store, object store.Object, list *pb.FileList) (string, error) {
+	err := verify(ctx, s, object, list)
+	damage, damaged := errors.AsType[*store.Damage](err)
+	if damaged {
+		_, err = store.ReadAll(ctx, s, object.Name, 0, 1)
+	}
+	switch {
+	case errors.Is(err, store.ErrMissing):
+		return "", nil
+	case damaged:
+		return damage.Problem, nil
+	}
+	return "", err
+}
+
+// verify reads an object in the way that its kind needs. List is the object's entry in a plan, if
+// it has one.
+func verify(ctx context.Context, s store.Store, object store.Object, list *pb.FileList) error {
+	switch name := object.Name; {
+	case strings.HasPrefix(name, probes): // its content is its name
+		_, err := store.ReadIntact(ctx, s, name, 0, int64(len(name))+1, func(content []byte) bool { return string(content) == name })
+		return err
+	case output.OverflowSum(name) != nil:
+		return overflow.Verify(ctx, s, object)
+	case list != nil:
+		for _, err := range filelist.NewReader(s).From(ctx, list, 0) {
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	case strings.HasPrefix(name, output.FileListPrefix(output.JobOf(name))):
+		return nil // no plan has its hash, so nothing can read it
+	default:
+		return output.Verify(ctx, s, name)
+	}
 }
 
 // neededUploads returns the objects of the uploads that a job needs. A long list of uploads is read
@@ -91,7 +194,7 @@ func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects 
 	listed, err := overflow.NewReader(s).Context(ctx, &pb.JobContext{Uploads: wire.Uploads(job.Uploads), Overflow: job.StoredSpec()})
 	for i, f := range listed.GetUploads() {
 		if f.GetSameAs() == 0 {
-			objects = append(objects, &pb.Output{Object: output.UploadName(uint64(job.ID), i), ObjectBytes: f.GetSizeBytes()})
+			objects = append(objects, &pb.Output{Object: output.UploadName(uint64(job.ID), i), ObjectBytes: output.UploadObjectBytes(f.GetSizeBytes())})
 		}
 	}
 	return objects, err

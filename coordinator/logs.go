@@ -3,7 +3,6 @@ package coordinator
 import (
 	"context"
 	"errors"
-	"fmt"
 	"path"
 	"time"
 
@@ -78,7 +77,7 @@ func (l *leader) passLogs(ctx context.Context, id plan.JobID, passed map[string]
 }
 
 func (l *leader) logPage(ctx context.Context, name string) (*pb.LogPage, error) {
-	b, err := store.ReadAll(ctx, l.c.config.Store, name, 0, maxLogPage+1)
+	b, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPage)
 	if errors.Is(err, store.ErrMissing) {
 		return &pb.LogPage{}, nil // the job is being forgotten
 	}
@@ -86,10 +85,7 @@ func (l *leader) logPage(ctx context.Context, name string) (*pb.LogPage, error) 
 		return nil, unread(err)
 	}
 	page := &pb.LogPage{}
-	if err = proto.Unmarshal(b, page); len(b) > maxLogPage {
-		err = fmt.Errorf("it has over %d bytes", maxLogPage)
-	}
-	if err != nil {
+	if err := proto.Unmarshal(b, page); err != nil {
 		return nil, damaged(&pb.Output{Object: name}, err)
 	}
 	return page, nil

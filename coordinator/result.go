@@ -1,8 +1,6 @@
 package coordinator
 
 import (
-	"bufio"
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -40,8 +38,6 @@ const (
 	// in groups of that many, or of about partsBytes.
 	partsAtOnce = 1_000
 	partsBytes  = 1 << 20
-	// readBytes is the size of the buffer for reading an object.
-	readBytes = 256 << 10
 )
 
 // resultWriter receives a result frame by frame. A nil frame ends an output.
@@ -318,16 +314,11 @@ func (r *frameBuffer) close() {
 
 // frames calls take for each frame of an output, and with nil after each batch.
 func (c *Coordinator) frames(ctx context.Context, o *pb.Output, buffer *frameBuffer, take func(frame []byte) error) error {
-	content, err := c.content(ctx, o)
+	frames, err := output.Open(ctx, c.config.Store, o)
 	if err != nil {
-		return err
+		return ended(o, 0, err)
 	}
-	defer content.Close()
-	from := io.Reader(content)
-	if o.Object != "" {
-		from = bufio.NewReaderSize(content, readBytes)
-	}
-	frames := output.NewReader(from)
+	defer frames.Close()
 	for n := int64(0); ; {
 		frame, err := buffer.read(ctx, frames)
 		if err != nil {
@@ -350,31 +341,20 @@ func ended(o *pb.Output, outputs int64, err error) error {
 		return nil
 	case errors.Is(err, io.EOF):
 		return damaged(o, fmt.Errorf("it has %d outputs in place of %d", outputs, o.Count))
-	case errors.Is(err, output.ErrDamaged):
-		return damaged(o, err)
+	case errors.Is(err, store.ErrMissing):
+		return damaged(o, errors.New("it is gone from the store"))
 	case api.CodeOf(err) == api.Full:
 		return err
 	}
 	return unread(err)
 }
 
+// unread converts an error of the store. A client retries it unless the object is damaged.
 func unread(err error) error {
+	if d, ok := errors.AsType[*store.Damage](err); ok {
+		return api.Errorf(api.Internal, "part of the job's output can't be read: %v; %s", d, store.DamageAdvice)
+	}
 	return api.Errorf(api.Unavailable, "the job's output could not be read: %v; read it again", err)
-}
-
-// content opens an output, inline or in the store.
-func (c *Coordinator) content(ctx context.Context, o *pb.Output) (io.ReadCloser, error) {
-	if o.Object == "" {
-		return io.NopCloser(bytes.NewReader(o.Data)), nil
-	}
-	content, err := c.config.Store.Read(ctx, o.Object, 0, -1)
-	switch {
-	case errors.Is(err, store.ErrMissing):
-		return nil, damaged(o, errors.New("it is gone from the store"))
-	case err != nil:
-		return nil, unread(err)
-	}
-	return content, nil
 }
 
 func damaged(o *pb.Output, why error) error {

@@ -19,7 +19,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
-	"github.com/millrace/millrace/internal/store/overflow"
 )
 
 // progressEvery is how often an upload reports to the ledger that it is alive.
@@ -100,7 +99,7 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	if stored, err := u.stored(ctx, name); stored || err != nil {
 		return err
 	}
-	err = in.Create(ctx, name, output.VerifyUpload(u.file, u))
+	err = in.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
 	u.l.later(func() { // the job's cleanup may have run before the object existed
 		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.Over() {
 			u.l.chores.remove(deletion{objects: []string{name}})
@@ -121,17 +120,17 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 // It deletes an object that has the file's name and another content.
 func (u *upload) stored(ctx context.Context, name string) (bool, error) {
 	in := u.l.c.config.Store
-	content, err := in.Read(ctx, name, 0, -1)
+	frames, err := output.OpenRange(ctx, in, name, 0, -1)
 	if err == nil {
 		if len(u.file.GetSha256()) > 0 {
-			_, err = io.Copy(io.Discard, output.VerifyUpload(u.file, content))
+			_, err = io.Copy(io.Discard, output.VerifyUpload(u.file, frames.Bytes()))
 		}
-		content.Close()
+		frames.Close()
 	}
 	switch {
 	case errors.Is(err, store.ErrMissing):
 		return false, nil
-	case errors.Is(err, output.ErrUploadDiffers):
+	case errors.Is(err, output.ErrUploadDiffers), errors.Is(err, store.ErrDamaged):
 		u.l.logger.Warn("replacing a stored upload whose content differs", "job", u.l.names.name(u.job), "object", name)
 		return false, in.Delete(ctx, name)
 	}
@@ -192,7 +191,7 @@ func (l *leader) uploads(ctx context.Context, id plan.JobID) ([]*pb.Upload, erro
 	if err != nil {
 		return nil, err
 	}
-	if listed, err = l.c.overflows.Context(ctx, listed); errors.Is(err, overflow.ErrDamaged) {
+	if listed, err = l.c.overflows.Context(ctx, listed); errors.Is(err, store.ErrDamaged) {
 		return nil, api.Errorf(api.Conflict, "job %s: %v; submit it again", l.names.name(id), err)
 	}
 	return listed.GetUploads(), err

@@ -3,7 +3,6 @@ package coordinator
 import (
 	"context"
 	"errors"
-	"io"
 	"iter"
 	"os"
 	"path/filepath"
@@ -16,6 +15,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // filesOf writes files, and returns their uploads. An extra upload at the end repeats the first.
@@ -167,12 +167,9 @@ func TestAnUploadMustMatchItsHash(t *testing.T) {
 		_, err = stream.CloseAndRecv()
 		w.wantError("different content", err, api.Invalid)
 
-		w.must(w.store.Create(w.ctx, "jobs/1/upload/0", strings.NewReader("evil")))
+		w.must(w.store.Create(w.ctx, "jobs/1/upload/0", output.FrameUpload(strings.NewReader("evil"))))
 		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
-		object, err := w.store.Read(w.ctx, "jobs/1/upload/0", 0, -1)
-		w.must(err)
-		defer object.Close()
-		if got, err := io.ReadAll(object); string(got) != "good" {
+		if got, err := output.ReadSingle(w.ctx, w.store, "jobs/1/upload/0", 100); string(got) != "good" {
 			t.Errorf("got the stored upload %q, %v, want good", got, err)
 		}
 	})

@@ -1553,14 +1553,14 @@ func (x *Counters) GetCustom() map[string]int64 {
 
 // Output is the output of one batch, or of several batches concatenated in source order.
 //
-// A batch's output is a sequence of frames. A frame is a 4-byte big-endian length and that many
-// bytes; an empty frame ends the sequence. For records, each frame is an Arrow Flight message
+// A batch's output is a sequence of frames; an empty frame ends it. Frames have checksums and may be
+// compressed (docs/adr/0018-checked-frames.md). For records, each frame is an Arrow Flight message
 // (FlightData). For bytes, each frame is a chunk.
 type Output struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The content type.
 	Kind OutputKind `protobuf:"varint,1,opt,name=kind,proto3,enum=millrace.v1.OutputKind" json:"kind,omitempty"`
-	// The number of bytes that the processors wrote.
+	// The number of bytes that the processors wrote, before compression.
 	Bytes int64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The number of records.
 	Records int64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`

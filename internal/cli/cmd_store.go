@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
+	framing "github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -26,6 +27,18 @@ To back up a store, copy its log folder first and then the rest. To restore it,
 copy the backup to a new location, run millrace store restored on the copy, and
 start the coordinators with it.`
 
+const storeCheckLong = `Read every object in a store, and verify its checksums: the log, its snapshots,
+and the jobs' outputs, uploads and logs. Check that the objects that kept jobs
+need exist and have the right size. Each problem gets one line that names the
+object. The exit status is 1 if there is a problem.
+
+The check only reads. Coordinators can keep running, and the store can be a
+read-only backup.`
+
+const storeRestoredLong = `Give a restored backup's log a new name, so that new leases can't be confused
+with leases granted after the backup. This changes the job IDs. Run this command
+before any coordinator uses the copy.`
+
 func (a *app) storeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "store", Short: "Check a store, or prepare a restored backup", Long: storeLong, Args: cobra.NoArgs,
@@ -34,53 +47,50 @@ func (a *app) storeCommand() *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	var force bool
-	restored := a.storeTask("restored URL", "Prepare a restored backup for use", `Give a restored backup's log a new name, so that new leases can't be confused
-with leases granted after the backup. This changes the job IDs. Run this command
-before any coordinator uses the copy.`, func(ctx context.Context, s store.Store) error { return a.restoredStore(ctx, s, force) })
+	restored := storeSubcommand(open.Store, func(ctx context.Context, s store.Store) error { return a.prepareRestored(ctx, s, force) })
+	restored.Use, restored.Short, restored.Long = "restored URL", "Prepare a restored backup for use", storeRestoredLong
 	restored.Flags().BoolVar(&force, "force", false, "confirm that this store is a copy, although its original coordinator is running")
-	cmd.AddCommand(
-		a.storeTask("check URL", "Check a store's log, and look for missing objects", `Verify the checksums of the log and its snapshots. Check that the objects that
-kept jobs need, such as outputs and uploads, exist and have the right size.
-
-Outputs have no checksum, and rely on the integrity of the file system or
-bucket. The check doesn't notice changed bytes in an output of the right size.
-
-The check only reads, so coordinators can keep running. The exit status is 1 if
-it finds a problem.`, a.checkStore),
-		restored,
-	)
+	check := storeSubcommand(open.View, a.checkStore)
+	check.Use, check.Short, check.Long = "check URL", "Look for damaged and missing objects in a store", storeCheckLong
+	cmd.AddCommand(check, restored)
 	return cmd
 }
 
-func (a *app) storeTask(use, short, long string, do func(context.Context, store.Store) error) *cobra.Command {
+// storeSubcommand returns a command that opens the store in its argument, and calls run with it.
+func storeSubcommand(openStore func(context.Context, string) (store.Store, error), run func(context.Context, store.Store) error) *cobra.Command {
 	return &cobra.Command{
-		Use: use, Short: short, Long: long,
 		Args: exactlyOne("which store? Give the coordinator's --store folder or URL"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if _, err := os.Stat(args[0]); err != nil && !strings.Contains(args[0], "://") {
-				return failed(err) // it would be made
+				return failed(err) // open.Store would create the folder
 			}
-			s, err := open.Store(cmd.Context(), args[0])
+			s, err := openStore(cmd.Context(), args[0])
 			if err != nil {
 				return failed(err)
 			}
 			defer s.Close()
-			return do(cmd.Context(), s)
+			return run(cmd.Context(), s)
 		},
 	}
 }
 
+// checkStore checks the coordinator's objects, and the jobs that `run --store` keeps.
 func (a *app) checkStore(ctx context.Context, s store.Store) error {
 	report, err := coordinator.Check(ctx, s)
+	if err != nil {
+		return failed(err)
+	}
+	runs, findings, err := checkRuns(ctx, s)
+	report.Findings = append(report.Findings, findings...)
 	switch {
 	case err != nil:
 		return failed(err)
-	case report.Entries+report.Snapshots == 0:
+	case report.Entries+report.Snapshots+runs+len(report.Findings) == 0:
 		return failed(errors.New("no coordinator has ever used this store"))
 	case a.json:
-		err = a.printJSON(viewStore(report))
+		err = a.printJSON(newStoreJSON(report, runs))
 	default:
-		err = a.tellStore(report)
+		err = a.printStoreReport(report, runs)
 	}
 	if err == nil && len(report.Findings) > 0 {
 		return &exitError{status: statusFailed}
@@ -88,53 +98,90 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 	return err
 }
 
-// storeJSON is what was found in a store as JSON.
-type storeJSON struct {
-	Log       string      `json:"log"`
-	Term      uint64      `json:"term"`
-	Leader    string      `json:"leader"`
-	Last      uint64      `json:"last"`
-	Entries   int         `json:"entries"`
-	Snapshots int         `json:"snapshots"`
-	Readable  bool        `json:"readable"`
-	Findings  []foundJSON `json:"findings"`
+// checkRuns checks the jobs and records under store.RunsPrefix. It returns the number of jobs.
+func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Finding, _ error) {
+	checked := ""
+	for object, err := range s.List(ctx, store.RunsPrefix, "") {
+		if err != nil {
+			return 0, nil, err
+		}
+		switch run, _, inFolder := strings.Cut(strings.TrimPrefix(object.Name, store.RunsPrefix), "/"); {
+		case !inFolder:
+			err := framing.Verify(ctx, s, object.Name)
+			if d, ok := errors.AsType[*store.Damage](err); ok {
+				findings = append(findings, log.Finding{Object: d.Object, Problem: d.Problem})
+			} else if err != nil && !errors.Is(err, store.ErrMissing) {
+				return 0, nil, err
+			}
+		case run != checked:
+			report, err := coordinator.Check(ctx, store.Under(s, store.RunsPrefix+run))
+			if err != nil {
+				return 0, nil, err
+			}
+			for _, f := range report.Findings {
+				findings = append(findings, log.Finding{Object: store.RunsPrefix + run + "/" + f.Object, Problem: f.Problem})
+			}
+			runs, checked = runs+1, run
+		}
+	}
+	return runs, findings, nil
 }
 
-// foundJSON is an object that is damaged or gone.
-type foundJSON struct {
+// storeJSON is the output of `store check --json`.
+type storeJSON struct {
+	Log       string        `json:"log"`
+	Term      uint64        `json:"term"`
+	Leader    string        `json:"leader"`
+	Last      uint64        `json:"last"`
+	Entries   int           `json:"entries"`
+	Snapshots int           `json:"snapshots"`
+	Readable  bool          `json:"readable"`
+	Runs      int           `json:"runs"`
+	Findings  []findingJSON `json:"findings"`
+}
+
+// findingJSON is a damaged or missing object.
+type findingJSON struct {
 	Object  string `json:"object"`
 	Problem string `json:"problem"`
 }
 
-func viewStore(r log.Report) storeJSON {
-	v := storeJSON{r.Log.String(), uint64(r.Term), r.Leader, uint64(r.Last), r.Entries, r.Snapshots, r.Readable, []foundJSON{}}
+func newStoreJSON(r log.Report, runs int) storeJSON {
+	v := storeJSON{r.Log.String(), uint64(r.Term), r.Leader, uint64(r.Last), r.Entries, r.Snapshots, r.Readable, runs, []findingJSON{}}
 	for _, f := range r.Findings {
-		v.Findings = append(v.Findings, foundJSON(f))
+		v.Findings = append(v.Findings, findingJSON(f))
 	}
 	return v
 }
 
-func (a *app) tellStore(r log.Report) error {
+func (a *app) printStoreReport(r log.Report, runs int) error {
 	for _, f := range r.Findings {
 		if err := a.print("%s\n", view.Plain(f.String())); err != nil {
 			return err
 		}
 	}
-	state := "no problems found"
+	var checked []string
+	if r.Entries+r.Snapshots > 0 {
+		checked = append(checked, fmt.Sprintf("log %s: %d entries up to %d, %d snapshots, term %d of %s",
+			r.Log, r.Entries, r.Last, r.Snapshots, r.Term, cmp.Or(view.Plain(r.Leader), "nobody")))
+	}
+	if runs > 0 || checked == nil {
+		checked = append(checked, view.Count(int64(runs), "job", "jobs")+" of run --store")
+	}
+	verdict := "no problems found"
 	switch {
 	case !r.Readable:
-		state = "a coordinator can't start with this store: restore a backup"
+		verdict = "a coordinator can't start with this store: restore a backup"
 	case len(r.Findings) > 0:
-		state = "a coordinator can still start with this store, but jobs with missing objects will fail"
+		verdict = "the store is still usable, but jobs that need these objects will fail: submit them again"
 	}
-	return a.print("log %s: %d entries up to %d, %d snapshots, term %d of %s: %s\n",
-		r.Log, r.Entries, r.Last, r.Snapshots, r.Term, cmp.Or(view.Plain(r.Leader), "nobody"), state)
+	return a.print("%s: %s\n", strings.Join(checked, "; "), verdict)
 }
 
-// restoredStore renames the log of a copy. Its jobs would be lost to their clients if it
-// were the one that a coordinator uses. A log that can't be read stays unchanged, even with force.
-func (a *app) restoredStore(ctx context.Context, s store.Store, force bool) error {
-	report, err := coordinator.Check(ctx, s)
+// prepareRestored renames the log of a restored backup. Renaming changes the job IDs, so it refuses
+// a log whose coordinator still runs, unless force is set. It never changes an unreadable log.
+func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) error {
+	report, err := coordinator.CheckLog(ctx, s)
 	if err != nil {
 		return failed(err)
 	}
@@ -147,9 +194,9 @@ func (a *app) restoredStore(ctx context.Context, s store.Store, force bool) erro
 			return failed(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", view.Plain(report.Leader)))
 		}
 	}
-	log, err := log.Rename(ctx, s)
+	name, err := log.Rename(ctx, s)
 	if err != nil {
 		return failed(err)
 	}
-	return a.print("the log is %s now: start the coordinators with this store, and see millrace list for the new job IDs\n", log)
+	return a.print("the log is %s now: start the coordinators with this store, and see millrace list for the new job IDs\n", name)
 }

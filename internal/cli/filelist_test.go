@@ -87,7 +87,7 @@ func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
 	}
 	c.write("broken", "none\n")
 	c.worker("w2")
-	c.want(c.ask("retry", id), 1, "", "the list of the job's files is missing or damaged", "submit the job again")
+	c.want(c.ask("retry", id), 1, "", "/files/", "in the store is damaged", "submit the job again")
 	c.want(c.ask("result", "-q", c.submit(job...)), 0, numbers(manyFiles))
 }
 
@@ -137,5 +137,5 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 		t.Errorf("the check says %+v", got)
 	}
 	c.worker("w2")
-	c.want(c.ask("retry", other), 1, "", "the stored part of the job is missing or damaged", "submit the job again")
+	c.want(c.ask("retry", other), 1, "", "/overflow-", "in the store is damaged", "submit the job again")
 }

@@ -25,7 +25,7 @@ import (
 
 const (
 	// runsFolder is where such jobs lie, each in a folder of its own.
-	runsFolder = "runs/"
+	runsFolder = store.RunsPrefix
 	// lastingKey is the job's key: there is one in a folder.
 	lastingKey = "run"
 	// lastingResult is how long the result is there for who begins again.

@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	sinks "github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/store"
+	framing "github.com/millrace/millrace/internal/store/output"
 )
 
 // leftover describes a failed job that `run --store` keeps for a retry. The job occupies its
@@ -50,7 +51,7 @@ func (l *leftover) save(ctx context.Context, job string) error {
 	if err != nil {
 		return err
 	}
-	if err = l.store.Create(ctx, l.name, bytes.NewReader(text)); errors.Is(err, store.ErrExists) {
+	if err = l.store.Create(ctx, l.name, bytes.NewReader(framing.Single(text))); errors.Is(err, store.ErrExists) {
 		return nil // a concurrent run has failed too
 	}
 	return err
@@ -58,14 +59,16 @@ func (l *leftover) save(ctx context.Context, job string) error {
 
 // replace removes the earlier failed job and its uncommitted files, unless this run continues it.
 func (l *leftover) replace(ctx context.Context) (removed bool, err error) {
-	text, err := l.store.Read(ctx, l.name, 0, -1)
+	text, err := framing.ReadSingle(ctx, l.store, l.name, 1<<20)
 	if errors.Is(err, store.ErrMissing) {
 		return false, nil
+	} else if errors.Is(err, store.ErrDamaged) {
+		return false, fmt.Errorf("%w; use another --store", err)
 	} else if err != nil {
 		return false, err
 	}
 	var old leftover
-	if err := errors.Join(json.NewDecoder(text).Decode(&old), text.Close()); err != nil {
+	if err := json.Unmarshal(text, &old); err != nil {
 		return false, fmt.Errorf("read %s in the store: %w", l.name, err)
 	}
 	if removed = old.Run != l.Run || old.Spec != l.Spec; removed {

@@ -194,7 +194,7 @@ func (w *Writer) write(c *jobLog) {
 	w.writing.Go(func() {
 		ctx, cancel := context.WithTimeout(ctx, writeWithin)
 		defer cancel()
-		err := w.store.Create(ctx, name, bytes.NewReader(page))
+		err := w.store.Create(ctx, name, bytes.NewReader(output.Single(page)))
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.bytes -= len(page)

@@ -27,11 +27,10 @@ func said(t *testing.T, in store.Store, job uint64) (text string, objects int) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		content, err := in.Read(t.Context(), object.Name, 0, -1)
+		b, err := output.ReadSingle(t.Context(), in, object.Name, output.MaxFrame)
 		if err != nil {
 			t.Fatal(err)
 		}
-		b, _ := io.ReadAll(content)
 		page := &pb.LogPage{}
 		if err := proto.Unmarshal(b, page); err != nil {
 			t.Fatal(err)

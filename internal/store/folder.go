@@ -44,21 +44,30 @@ func OpenFolder(path string) (*Folder, error) { return openFolder(path, true) }
 // of the machine.
 func OpenScratch(path string) (*Folder, error) { return openFolder(path, false) }
 
+// ViewFolder opens an existing folder for Read and List. Opening it writes nothing.
+func ViewFolder(path string) (*Folder, error) {
+	root, err := os.OpenRoot(path)
+	if err != nil {
+		return nil, fmt.Errorf("open the store: %w", err)
+	}
+	return &Folder{root: root, durable: map[string]bool{}}, nil
+}
+
 func openFolder(path string, synced bool) (*Folder, error) {
 	errMkdir := os.Mkdir(path, 0o700)
 	if errMkdir != nil && !errors.Is(errMkdir, fs.ErrExist) {
 		return nil, fmt.Errorf("open the store: %w; the parent folder must exist", errMkdir)
 	}
-	root, err := os.OpenRoot(path)
+	f, err := ViewFolder(path)
 	if err != nil {
-		return nil, fmt.Errorf("open the store: %w", err)
+		return nil, err
 	}
-	f := &Folder{root: root, synced: synced, durable: map[string]bool{}}
+	f.synced = synced
 	if errMkdir == nil {
 		err = f.sync(os.Open, filepath.Dir(path))
 	}
 	if err = cmp.Or(err, f.prepare()); err != nil {
-		root.Close()
+		f.Close()
 		return nil, fmt.Errorf("open the store %s: %w", path, err)
 	}
 	return f, nil
@@ -89,9 +98,6 @@ func (f *Folder) prepare() error {
 	}
 	return err
 }
-
-// Path returns the path of an object's file. The caller must not modify the file.
-func (f *Folder) Path(name string) string { return filepath.Join(f.root.Name(), name) }
 
 // Create implements Store.
 func (f *Folder) Create(ctx context.Context, name string, content io.Reader) error {

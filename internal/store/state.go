@@ -5,6 +5,10 @@ import (
 	"path/filepath"
 )
 
+// RunsPrefix is where `millrace run --store` keeps jobs. Each folder in it is a store with one job.
+// Each object next to those folders is a record about a job, made by output.Single.
+const RunsPrefix = "runs/"
+
 // StateFolder returns the default folder for this user's persistent state,
 // $XDG_STATE_HOME/millrace. It doesn't create the folder.
 func StateFolder() (string, error) {

@@ -73,3 +73,10 @@ func isForbidden(r rune) bool {
 	letter := 'a' <= r && r <= 'z' || 'A' <= r && r <= 'Z'
 	return !letter && (r < '0' || r > '9') && r != '-' && r != '_' && r != '.'
 }
+
+// CrossesNetwork reports whether a store's objects travel over a network, so that compressing them
+// saves time. A store without a CrossesNetwork method is local.
+func CrossesNetwork(s Store) bool {
+	distant, ok := s.(interface{ CrossesNetwork() bool })
+	return ok && distant.CrossesNetwork()
+}

@@ -38,3 +38,5 @@ func (u under) List(ctx context.Context, prefix, after string) iter.Seq2[Object,
 func (u under) Delete(ctx context.Context, name string) error {
 	return u.Store.Delete(ctx, u.prefix+name)
 }
+
+func (u under) CrossesNetwork() bool { return CrossesNetwork(u.Store) }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/remote"
 )
@@ -21,8 +22,9 @@ import (
 // access is the worker's store.Store. It uses the coordinator's store directly if the worker can
 // open it, and otherwise goes through the coordinator.
 type access struct {
-	direct atomic.Pointer[store.Store] // nil while calls go through the coordinator
-	remote *remote.Client
+	direct  atomic.Pointer[store.Store] // nil while calls go through the coordinator
+	remote  *remote.Client
+	distant atomic.Bool // the coordinator's address is not loopback
 
 	// The agent's mutex guards these.
 	conn       Conn                   // for remote; separate from the session's, so that renewals never wait
@@ -48,6 +50,7 @@ func (a *Agent) connectStore(coordinator string, r *pb.Attached) {
 	}
 	s := a.access
 	s.remote.Use(conn)
+	s.distant.Store(!identity.IsLocal(coordinator))
 	if s.conn != nil {
 		s.conn.Close() // calls in progress fail and are retried
 	}
@@ -154,12 +157,12 @@ func (s *access) current() store.Store {
 	return s.remote
 }
 
-// Path returns an object's file; empty unless the store is a local folder.
-func (s *access) Path(name string) string {
-	if folder, ok := s.current().(*store.Folder); ok {
-		return folder.Path(name)
+// CrossesNetwork reports whether objects go to a bucket, or to a coordinator on another machine.
+func (s *access) CrossesNetwork() bool {
+	if direct := s.direct.Load(); direct != nil {
+		return store.CrossesNetwork(*direct)
 	}
-	return ""
+	return s.distant.Load()
 }
 
 // Create makes an object.

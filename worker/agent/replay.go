@@ -148,5 +148,5 @@ func (a *Agent) substitute(ctx context.Context, job *pb.JobContext, lease *pb.Le
 		csv.Skip = nil
 	}
 	src.Encoding = "" // the text is already decoded
-	return a.store.Create(ctx, output.UploadName(job.GetJob(), len(job.GetUploads())-1), bytes.NewReader(text))
+	return a.store.Create(ctx, output.UploadName(job.GetJob(), len(job.GetUploads())-1), output.FrameUpload(bytes.NewReader(text)))
 }

@@ -13,6 +13,7 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -118,7 +119,8 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	outcome := &pb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 	}
-	ctx = remote.WithLease(ctx, r.Proof(lease))
+	var damage atomic.Pointer[store.Damage]
+	ctx = store.WatchDamage(remote.WithLease(ctx, r.Proof(lease)), &damage)
 	lease, job, err := r.complete(ctx, lease, job)
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
@@ -127,6 +129,9 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	}
 	if err == nil {
 		err = live.tooManySkipped(lease.GetMaySkip())
+	}
+	if d := damage.Load(); d != nil { // no retry can help, and neither the worker nor a record is at fault
+		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
 	}
 	outcome.Elapsed = durationpb.New(time.Since(started))
 	if err != nil {

@@ -1,7 +1,6 @@
 package attempt
 
 import (
-	"bufio"
 	"bytes"
 	"compress/gzip"
 	"context"
@@ -16,6 +15,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -25,24 +25,19 @@ import (
 // letters are the records that an outcome says were set aside.
 func (b *bench) letters(o *pb.Outcome) (list []*pb.DeadLetter) {
 	b.Helper()
-	from, frames := io.Reader(bytes.NewReader(o.GetLetters().GetData())), o.GetLetters()
-	if frames.GetObject() != "" {
-		object, err := b.Store.Read(b.Context(), frames.GetObject(), 0, -1)
+	frames := o.GetLetters()
+	r, err := output.Open(b.Context(), b.Store, frames)
+	if err != nil {
+		b.Fatal(err)
+	}
+	defer r.Close()
+	for {
+		if n, _ := r.Frame(); n == 0 {
+			break
+		}
+		frame, err := r.Rest(nil)
 		if err != nil {
 			b.Fatal(err)
-		}
-		defer object.Close()
-		from = bufio.NewReader(object)
-	}
-	for r := output.NewReader(from); ; {
-		frame, err := r.Next(nil)
-		if errors.Is(err, io.EOF) {
-			break
-		} else if err != nil {
-			b.Fatal(err)
-		}
-		if frame == nil {
-			continue
 		}
 		letter := &pb.DeadLetter{}
 		if err := proto.Unmarshal(frame, letter); err != nil {
@@ -184,7 +179,7 @@ func TestSkippedRecordsAreDeadLetters(t *testing.T) {
 	o := b.run(job(function("skips")), allowed)
 	var got []int
 	for _, l := range b.letters(o) {
-		got = append(got, len(l.GetRecord()), int(l.GetRecordBytes()))
+		got = append(got, len(api.LetterRecord(l)), int(l.GetRecordBytes()))
 		if l.GetFile() != "f" || l.GetFailure().GetMessage() != "odd" || l.GetAttempts() != 0 {
 			t.Errorf("a letter says %v", l.GetFailure())
 		}

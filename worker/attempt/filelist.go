@@ -2,13 +2,11 @@ package attempt
 
 import (
 	"context"
-	"errors"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store/filelist"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/overflow"
@@ -18,7 +16,7 @@ import (
 func (r *Runner) storeFiles(ctx context.Context, lease *pb.Lease, job *pb.JobContext, plan *pb.Plan) (err error) {
 	if job.GetFileList() != nil {
 		if plan.Fragments, err = r.onlyListed(ctx, job.GetFileList(), plan.GetFragments()); err != nil {
-			return listError(err)
+			return err
 		}
 	}
 	small := len(plan.GetFragments()) <= api.MaxInlineFiles && proto.Size(&pb.Plan{Fragments: plan.GetFragments()}) <= overflow.InlineBytes
@@ -57,7 +55,7 @@ func (r *Runner) complete(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	if err == nil {
 		lease, err = r.stored.Lease(ctx, lease)
 	}
-	return lease, job, listError(err)
+	return lease, job, err
 }
 
 // withFiles returns a lease with all its splits and their fragments. It reads them from the job's
@@ -78,12 +76,4 @@ func (r *Runner) withFiles(ctx context.Context, lease *pb.Lease, job *pb.JobCont
 	}
 	full.Splits = splits
 	return full, nil
-}
-
-// listError makes a damaged list or overflow fatal. Other errors of the store are retried.
-func listError(err error) error {
-	if errors.Is(err, filelist.ErrDamaged) || errors.Is(err, overflow.ErrDamaged) {
-		return processor.Fatal("%v; submit the job again", err)
-	}
-	return err
 }

@@ -2,11 +2,11 @@ package exchange
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"sync"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
 )
@@ -24,7 +24,7 @@ type span struct {
 	from, to int64
 }
 
-// sizeOf returns the size of an output's frames.
+// sizeOf returns the stored size of an output's frames.
 func sizeOf(o *pb.Output) int64 {
 	if o.GetObject() == "" {
 		return int64(len(o.GetData()))
@@ -32,7 +32,7 @@ func sizeOf(o *pb.Output) int64 {
 	return max(o.GetObjectBytes(), 0)
 }
 
-// load returns the span's bytes. The caller must not change them.
+// load returns the span's bytes, unverified. The caller must not change them.
 func (s span) load(ctx context.Context, from store.Store) ([]byte, error) {
 	if s.of.GetObject() == "" {
 		return s.of.GetData()[s.from:s.to], nil
@@ -42,14 +42,15 @@ func (s span) load(ctx context.Context, from store.Store) ([]byte, error) {
 		return nil, fmt.Errorf("open an output: %w", err)
 	}
 	defer object.Close()
-	data, f := make([]byte, s.to-s.from), frames{of: s.of}
-	switch _, err := io.ReadFull(object, data); {
-	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
-		return nil, f.damaged("it is truncated")
-	case err != nil:
-		return nil, f.failed(err)
+	data := make([]byte, s.to-s.from)
+	switch n, err := api.ReadChunk(object, data); {
+	case n == len(data):
+		return data, nil
+	case err == io.EOF:
+		return nil, damaged(ctx, s.of, "it is truncated")
+	default:
+		return nil, fmt.Errorf("read %s: %w", s.of.GetObject(), err)
 	}
-	return data, nil
 }
 
 // ahead reads the concatenated bytes of spans. It loads the next few pieces in the background.

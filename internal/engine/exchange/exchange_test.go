@@ -90,9 +90,9 @@ func TestBytesComeBackAsWritten(t *testing.T) {
 		object bool
 	}{
 		{[]string{"a\x00b\r\n", "no end"}, false},
-		{[]string{strings.Repeat("x", maxInline-8)}, false},
-		{[]string{strings.Repeat("x", maxInline-7)}, true},
-		{[]string{"a", strings.Repeat("y", bufferBytes-5)}, true}, // the buffer is just full
+		{[]string{strings.Repeat("x", maxInline-2*output.HeaderBytes)}, false},
+		{[]string{strings.Repeat("x", maxInline-2*output.HeaderBytes+1)}, true},
+		{[]string{"a", strings.Repeat("y", output.FlushBytes-1)}, true}, // the buffer is just full
 		{[]string{"a", strings.Repeat("0123456789", 200_000), "end"}, true},
 	} {
 		s := store.NewMemory()
@@ -103,36 +103,6 @@ func TestBytesComeBackAsWritten(t *testing.T) {
 		}
 		if o.GetBytes() != int64(len(all)) || o.GetCount() != 1 || (o.GetObject() != "") != c.object || (len(o.GetData()) == 0) != c.object {
 			t.Errorf("%d bytes are told as %d in %q", len(all), o.GetBytes(), o.GetObject())
-		}
-	}
-}
-
-// Whoever writes frames gets them back as they were, in the outcome and in an object.
-func TestFramesComeBackAsWritten(t *testing.T) {
-	for _, size := range []int{1, 300, bufferBytes, 3 * bufferBytes} {
-		s := store.NewMemory()
-		w := Create(t.Context(), s, "frames", pb.OutputKind_OUTPUT_KIND_BYTES)
-		frames := [][]byte{[]byte("first"), bytes.Repeat([]byte("x"), size), []byte("last")}
-		for _, frame := range frames {
-			if err := w.WriteFrame(frame); err != nil {
-				t.Fatal(err)
-			}
-		}
-		o, err := w.Finish()
-		if err != nil {
-			t.Fatal(err)
-		}
-		from := io.Reader(bytes.NewReader(o.GetData()))
-		if o.GetObject() != "" {
-			if from, err = s.Read(t.Context(), "frames", 0, -1); err != nil {
-				t.Fatal(err)
-			}
-		}
-		r := output.NewReader(from)
-		for i, want := range append(frames, nil) {
-			if got, err := r.Next(nil); err != nil || !bytes.Equal(got, want) {
-				t.Errorf("frame %d of %d bytes: got %d, %v", i, len(want), len(got), err)
-			}
 		}
 	}
 }
@@ -231,7 +201,7 @@ func TestAPackIsManyParts(t *testing.T) {
 			}
 		}
 		o.Count = 4
-		if _, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0]); !errors.Is(err, output.ErrDamaged) {
+		if _, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("an output is missing: %v", err)
 		}
 	}
@@ -248,7 +218,7 @@ func TestDamagedObjects(t *testing.T) {
 		ofRecords: finish(t, w).GetData(),
 		ofBytes:   write(t, s, "bytes", "some text").GetData(),
 	} {
-		broken := map[string][]byte{"longer": append(bytes.Clone(whole), 0, 0, 0, 0), "noise": bytes.Repeat([]byte{7}, 40)}
+		broken := map[string][]byte{"longer": output.Append(bytes.Clone(whole)), "noise": bytes.Repeat([]byte{7}, 40)}
 		for n := range len(whole) {
 			broken[fmt.Sprint("cut-at-", n)] = whole[:n]
 		}
@@ -258,7 +228,7 @@ func TestDamagedObjects(t *testing.T) {
 			}
 			o := &pb.Output{Kind: kind, Count: 1, Object: how, ObjectBytes: int64(len(whole))}
 			_, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0])
-			if !errors.Is(err, output.ErrDamaged) || !strings.Contains(err.Error(), how) {
+			if !errors.Is(err, store.ErrDamaged) || !strings.Contains(err.Error(), how) {
 				t.Errorf("%s, %s: %v", kind, how, err)
 			}
 			s.Delete(t.Context(), how)
@@ -330,8 +300,26 @@ func TestForgedOffsetsAreAnError(t *testing.T) {
 	if _, err := consume(t.Context(), Parts(nil, []*pb.Output{o})[0]); err != nil {
 		t.Fatalf("text that is not UTF-8: %v", err)
 	}
-	o.Data = bytes.Replace(o.Data, []byte{3, 0, 0, 0, 7}, []byte{3, 0, 0, 64, 7}, 1)
-	if _, err := consume(t.Context(), Parts(nil, []*pb.Output{o})[0]); !errors.Is(err, output.ErrDamaged) {
+	o.Data = forge(t, o, func(_ int, frame []byte) []byte {
+		return bytes.Replace(frame, []byte{3, 0, 0, 0, 7}, []byte{3, 0, 0, 64, 7}, 1)
+	})
+	if _, err := consume(t.Context(), Parts(nil, []*pb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
 		t.Errorf("the error is %v", err)
+	}
+}
+
+// forge returns an inline output's frames after a change, with fitting checksums.
+func forge(t *testing.T, o *pb.Output, change func(i int, frame []byte) []byte) (data []byte) {
+	t.Helper()
+	from := frames(t.Context(), nil, o, o.GetData(), 0)
+	for i := 0; ; i++ {
+		if _, err := from.OwnFrame(); err == io.EOF {
+			return output.Append(data)
+		}
+		frame, err := from.Rest(nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		data = output.Append(data, change(i, frame))
 	}
 }

@@ -2,33 +2,42 @@ package exchange
 
 import (
 	"bytes"
+	"cmp"
+	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"hash/crc32"
+	"io"
 	"slices"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
-// A keyed output has the frames of any output of records, and then one frame with its index:
+// A keyed output has the frames of any output of records, and then two more frames:
 //
-//	frame    = head, block..., CRC-32 of these, their length    (the last two have 4 bytes each)
+//	index    = head, the first block's offset, block...    (numbers are varints)
 //	head     = length, the output's frames before its first records (the schema and dictionaries)
-//	block    = size, number of keys, (length, key)...           (numbers are varints)
+//	block    = stored size, uncompressed size, number of keys, (length, key)...
+//	locator  = the stored size of the index's frame, as 4 big-endian bytes
 //
-// A block is one or more neighbouring frames. The blocks follow the head without gaps.
+// A block is one or more neighbouring frames. The blocks follow each other without gaps, up to the index.
 const (
 	// maxKeyBytes is the length to which the index cuts keys.
 	maxKeyBytes = 64
 	// maxIndexBytes limits an index.
 	maxIndexBytes = 16 << 20
-	// trailerBytes is the size of the checksum, the index's length, and the output's end.
-	trailerBytes = 12
+	// maxBlockBytes limits the uncompressed size that an index claims for a block.
+	maxBlockBytes = 1 << 36
+	// trailerBytes is the stored size of the locator and the output's end.
+	trailerBytes = 4 + 2*output.HeaderBytes
 	// blockShare lets a block grow to this fraction of the bytes before it. An index therefore grows with
 	// the logarithm of a large output's size.
 	blockShare = 1024
@@ -38,8 +47,9 @@ const (
 
 // block is an entry of an index.
 type block struct {
-	size int64    // in bytes
-	keys [][]byte // cut and ascending: the first row's, the last row's, and possibly some between them
+	stored int64    // its size in the object, in bytes
+	size   int64    // its uncompressed size, in bytes
+	keys   [][]byte // cut and ascending: the first row's, the last row's, and possibly some between them
 }
 
 // keyColumn is the last column of a keyed batch. Partition numbers are big-endian, so that all keys compare
@@ -94,8 +104,25 @@ type indexer struct {
 	head   []byte
 	blocks []block
 	last   []byte // the last row's whole key
-	began  bool   // the first frame of records has begun
-	end    int64  // of the last block, in the output
+	from   int64  // the offset of the first block; 0 until it begins
+	to     int64  // the offset after the last block
+	size   int64  // the uncompressed size of all blocks
+}
+
+// note takes a message that is about to be written at an offset. The index gets a copy of the messages before
+// the first records, because readers begin in the middle.
+func (x *indexer) note(metadata *memory.Buffer, frame [][]byte, offset int64) error {
+	message := ipc.NewMessage(metadata, memory.NewBufferBytes(nil))
+	defer message.Release()
+	switch records := message.Type() == ipc.MessageRecordBatch; {
+	case records && x.from == 0:
+		x.from, x.to = offset, offset
+	case !records && x.from == 0:
+		x.head = output.Append(x.head, frame...)
+	case !records:
+		return processor.Fatal("the stage's output can't be exchanged: the dictionary of a column changes; cast the column to VARCHAR")
+	}
+	return nil
 }
 
 // writeKeyed writes a batch, and adds it to the index.
@@ -111,23 +138,24 @@ func (w *Writer) writeKeyed(batch arrow.RecordBatch) error {
 	if rows == 0 {
 		return nil
 	}
+	before := w.output.GetBytes()
 	if err := w.stream.Write(batch); err != nil {
 		return err
 	}
-	x.add(keys, rows, w.output.GetBytes())
+	x.add(keys, rows, w.output.GetBytes()-before, w.frames.Size())
 	return nil
 }
 
-// add notes a frame of records that ends at an offset.
-func (x *indexer) add(keys *keyColumn, rows int, end int64) {
-	size := end - max(x.end, int64(len(x.head)))
-	x.end, x.last = end, append(x.last[:0], keys.at(rows-1)...)
-	if n := len(x.blocks); n > 0 && x.blocks[n-1].size < (end-size)/blockShare {
+// add notes a frame of records with its uncompressed size, and the offset at which it ends.
+func (x *indexer) add(keys *keyColumn, rows int, size, end int64) {
+	stored, before := end-x.to, x.size
+	x.to, x.size, x.last = end, x.size+size, append(x.last[:0], keys.at(rows-1)...)
+	if n := len(x.blocks); n > 0 && x.blocks[n-1].size < before/blockShare {
 		open := &x.blocks[n-1]
-		open.size, open.keys = open.size+size, [][]byte{open.keys[0], cut(x.last)}
+		open.stored, open.size, open.keys = open.stored+stored, open.size+size, [][]byte{open.keys[0], cut(x.last)}
 		return
 	}
-	b, count := block{size: size}, min(rows, 2)
+	b, count := block{stored: stored, size: size}, min(rows, 2)
 	if len(x.blocks) < denseBlocks {
 		count = min(rows, denseKeys)
 	}
@@ -140,19 +168,25 @@ func (x *indexer) add(keys *keyColumn, rows int, end int64) {
 // cut copies the start of a key.
 func cut(key []byte) []byte { return bytes.Clone(key[:min(len(key), maxKeyBytes)]) }
 
-// encode returns the content of the index's frame.
-func (x *indexer) encode() ([]byte, error) {
-	data := protowire.AppendBytes(nil, x.head)
+// writeIndex writes the index and its locator.
+func (w *Writer) writeIndex() error {
+	x, start := w.index, w.frames.Size()
+	data := protowire.AppendVarint(protowire.AppendBytes(nil, x.head), uint64(cmp.Or(x.from, start)))
 	for _, b := range x.blocks {
-		data = protowire.AppendVarint(protowire.AppendVarint(data, uint64(b.size)), uint64(len(b.keys)))
+		for _, n := range []int64{b.stored, b.size, int64(len(b.keys))} {
+			data = protowire.AppendVarint(data, uint64(n))
+		}
 		for _, key := range b.keys {
 			data = protowire.AppendBytes(data, key)
 		}
 	}
 	if len(data) > maxIndexBytes {
-		return nil, processor.Fatal("the stage's output can't be exchanged: its column types and its index take %d bytes (at most %d)", len(data), maxIndexBytes)
+		return processor.Fatal("the stage's output can't be exchanged: its column types and its index take %d bytes (at most %d)", len(data), maxIndexBytes)
 	}
-	return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint32(data, crc32.ChecksumIEEE(data)), uint32(len(data))), nil
+	if err := w.WriteFrame(data); err != nil {
+		return err
+	}
+	return w.WriteFrame(binary.BigEndian.AppendUint32(nil, uint32(w.frames.Size()-start)))
 }
 
 // index is the index of one batch's output. Its blocks stay encoded, which takes a fraction of the memory.
@@ -161,37 +195,79 @@ type index struct {
 	from, to      int64 // the offsets of the blocks in their object
 }
 
-// indexLength returns the length of the index that ends some bytes, with its trailer.
-func indexLength(tail []byte) (int64, error) {
-	if len(tail) < trailerBytes || binary.BigEndian.Uint32(tail[len(tail)-4:]) != 0 {
-		return 0, errors.New("it has no index")
+// readIndex reads the index of the batch's output in a span. Tail is the end of the span. A longer index takes
+// another read.
+func readIndex(ctx context.Context, from store.Store, s span, tail []byte) (index, error) {
+	if len(tail) < trailerBytes {
+		return index{}, damaged(ctx, s.of, "it has no index")
 	}
-	n := int64(binary.BigEndian.Uint32(tail[len(tail)-8:]))
-	if n > maxIndexBytes {
-		return 0, errors.New("its index is too long")
-	}
-	return n + trailerBytes, nil
-}
-
-// parseIndex checks and copies the index of the output at the offsets [from, to). Tail is the output's end.
-func parseIndex(tail []byte, from, to int64) (index, error) {
-	n, err := indexLength(tail)
+	end := s.to - trailerBytes
+	locator, err := onlyFrame(frames(ctx, from, s.of, tail[len(tail)-trailerBytes:], end))
 	if err != nil {
 		return index{}, err
 	}
-	if n > int64(len(tail)) {
-		return index{}, errors.New("its index is longer than all of it")
+	if len(locator) != 4 {
+		return index{}, damaged(ctx, s.of, "it has no index")
 	}
-	data := bytes.Clone(tail[int64(len(tail))-n : len(tail)-trailerBytes])
-	head, used := protowire.ConsumeBytes(data)
-	if used < 0 || crc32.ChecksumIEEE(data) != binary.BigEndian.Uint32(tail[len(tail)-trailerBytes:]) {
-		return index{}, errors.New("its index doesn't match its checksum")
+	stored := int64(binary.BigEndian.Uint32(locator))
+	if stored > min(end-s.from, 2*maxIndexBytes) {
+		return index{}, damaged(ctx, s.of, "its index is too long")
 	}
-	x := index{head: head, encoded: data[used:], from: from + int64(len(head)), to: to - n - lengthBytes}
-	if !x.each(func(int64, block) {}) {
-		return index{}, errors.New("its index doesn't describe it")
+	start := end - stored
+	if s.to-start > int64(len(tail)) {
+		if tail, err = (span{s.of, start, s.to}).load(ctx, from); err != nil {
+			return index{}, err
+		}
+	}
+	data, err := firstFrame(frames(ctx, from, s.of, tail[int64(len(tail))-(s.to-start):], start))
+	if err != nil {
+		return index{}, err
+	}
+	x, ok := parseIndex(data, s.from, start)
+	if !ok {
+		return index{}, damaged(ctx, s.of, "its index doesn't describe it")
 	}
 	return x, nil
+}
+
+// firstFrame returns the first frame of a part of an index.
+func firstFrame(from *output.Reader) ([]byte, error) {
+	switch n, err := from.Frame(); {
+	case err != nil:
+		return nil, err
+	case n > maxIndexBytes:
+		return nil, from.Damaged("its index is too long")
+	}
+	return from.Rest(nil)
+}
+
+// onlyFrame returns the frame that ends an output.
+func onlyFrame(from *output.Reader) ([]byte, error) {
+	frame, err := firstFrame(from)
+	if err != nil {
+		return nil, err
+	}
+	switch _, err = from.OwnFrame(); err {
+	case io.EOF:
+		return frame, nil
+	case nil:
+		return nil, from.Damaged("it has no index")
+	}
+	return nil, err
+}
+
+// parseIndex decodes and checks an index. Its output begins at the offset from, and its blocks end at to.
+func parseIndex(data []byte, from, to int64) (x index, ok bool) {
+	head, n := protowire.ConsumeBytes(data)
+	if n < 0 {
+		return index{}, false
+	}
+	first, used := protowire.ConsumeVarint(data[n:])
+	if used < 0 || first > uint64(to-from) {
+		return index{}, false
+	}
+	x = index{head: head, encoded: data[n+used:], from: from + int64(first), to: to}
+	return x, x.each(func(int64, block) {})
 }
 
 // each calls f with every block and its offset, and reports whether the blocks are valid. The list of a
@@ -209,8 +285,9 @@ func (x index) each(f func(offset int64, b block)) bool {
 	var b block
 	var last []byte
 	for len(data) > 0 {
-		b.size, b.keys = number(x.to-offset), b.keys[:0]
-		for range number(min(denseKeys, b.size)) {
+		b.stored, b.keys = number(x.to-offset), b.keys[:0]
+		b.size = number(maxBlockBytes)
+		for range number(min(denseKeys, b.stored, b.size)) {
 			key, n := protowire.ConsumeBytes(data)
 			if n < 0 || len(key) > maxKeyBytes || bytes.Compare(last, key) > 0 {
 				return false
@@ -221,7 +298,7 @@ func (x index) each(f func(offset int64, b block)) bool {
 			return false
 		}
 		f(offset, b)
-		offset += b.size
+		offset += b.stored
 	}
 	return offset == x.to
 }

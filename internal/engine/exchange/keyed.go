@@ -75,7 +75,7 @@ func (k keyRange) segments(outputs []*pb.Output, indexes [][]index) (segments []
 			s := segment{span: span{of: o}, head: x.head}
 			x.each(func(offset int64, b block) {
 				if below(b.keys[0], k.high) && !below(b.keys[len(b.keys)-1], k.low) {
-					s.extend(offset, offset+b.size)
+					s.extend(offset, offset+b.stored)
 				}
 			})
 			if s.to > 0 && covered.to > 0 {
@@ -109,18 +109,22 @@ func (k keyRange) records(ctx context.Context, from store.Store, segments []segm
 		all := readAhead(ctx, from, slices.Clone(spans))
 		defer all.close()
 		for _, s := range segments {
-			if !k.yieldSegment(ctx, s, all, yield) {
+			if !k.yieldSegment(ctx, from, s, all, yield) {
 				return
 			}
 		}
 	}
 }
 
+// outputEnd is the empty frame that ends an output.
+var outputEnd = output.Append(nil)
+
 // yieldSegment reads a segment as if it were a whole output. It reports whether to go on.
-func (k keyRange) yieldSegment(ctx context.Context, s segment, all io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
-	open := func(context.Context) (io.ReadCloser, error) {
+func (k keyRange) yieldSegment(ctx context.Context, from store.Store, s segment, all io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
+	open := func(ctx context.Context) (*output.Reader, error) {
 		_, err := io.CopyN(io.Discard, all, s.skip)
-		return io.NopCloser(io.MultiReader(bytes.NewReader(s.head), io.LimitReader(all, s.to-s.from), bytes.NewReader(output.Append(nil)))), err
+		whole := io.MultiReader(bytes.NewReader(s.head), io.LimitReader(all, s.to-s.from), bytes.NewReader(outputEnd))
+		return output.NewReader(ctx, from, s.of.GetObject(), whole, s.from-int64(len(s.head))), err
 	}
 	var schema *arrow.Schema
 	for batch, err := range records(ctx, s.of, open) {
@@ -130,7 +134,7 @@ func (k keyRange) yieldSegment(ctx context.Context, s segment, all io.Reader, yi
 		}
 		keys, err := keysOf(batch)
 		if err != nil {
-			yield(nil, (&frames{of: s.of}).damaged(err.Error()))
+			yield(nil, damaged(ctx, s.of, err.Error()))
 			return false
 		}
 		rows, width := int(batch.NumRows()), batch.NumCols()-1

@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"io"
 	"math/rand/v2"
 	"slices"
@@ -22,7 +21,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/output"
 )
 
 const (
@@ -99,7 +97,7 @@ func readShare(ctx context.Context, r *Reader, in store.Store, mode pb.ReadMode,
 func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*pb.Output) (packed []*pb.Output) {
 	for _, o := range outputs {
 		if n := len(packed) - 1; n >= 0 && o.GetObject() == "" && packed[n].GetObject() == "" && random.IntN(4) > 0 {
-			packed[n] = &pb.Output{Kind: o.GetKind(), Count: packed[n].GetCount() + 1, Data: slices.Concat(packed[n].GetData(), o.GetData())}
+			packed[n] = &pb.Output{Kind: o.GetKind(), Count: packed[n].GetCount() + 1, Bytes: packed[n].GetBytes() + o.GetBytes(), Data: slices.Concat(packed[n].GetData(), o.GetData())}
 		} else {
 			packed = append(packed, o)
 		}
@@ -109,7 +107,7 @@ func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*
 			if err := in.Create(t.Context(), name, bytes.NewReader(o.GetData())); err != nil {
 				t.Fatal(err)
 			}
-			packed[i] = &pb.Output{Kind: o.GetKind(), Count: o.GetCount(), Object: name, ObjectBytes: int64(len(o.GetData()))}
+			packed[i] = &pb.Output{Kind: o.GetKind(), Count: o.GetCount(), Bytes: o.GetBytes(), Object: name, ObjectBytes: int64(len(o.GetData()))}
 		}
 	}
 	return packed
@@ -192,7 +190,7 @@ func TestTablesReadAhead(t *testing.T) {
 	}
 	for _, change := range []int64{1, -2} {
 		outputs[5].ObjectBytes += change
-		if _, err := read(outputs); !errors.Is(err, output.ErrDamaged) {
+		if _, err := read(outputs); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("got %v", err)
 		}
 	}
@@ -295,26 +293,25 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 
 // A damaged index is an error. A forged one, with a fitting checksum, causes no panic.
 func TestDamagedIndexes(t *testing.T) {
-	data := writeRows(t, nil, "o", byRange, []row{{"1", "a"}, {"2", "b"}, {"3", "c"}}, 2).GetData()
-	n, _ := indexLength(data)
-	start, end := len(data)-int(n), len(data)-trailerBytes
+	o := writeRows(t, nil, "o", byRange, []row{{"1", "a"}, {"2", "b"}, {"3", "c"}}, 2)
 	read := func(data []byte) error {
 		_, err := readShare(t.Context(), &Reader{}, nil, byRange, []*pb.Output{{Kind: keyed, Count: 1, Data: data}}, Share{1, 2, 2})
 		return err
 	}
+	data := o.GetData()
 	for at := range data {
-		if err := read(data[:at]); !errors.Is(err, output.ErrDamaged) {
+		if err := read(data[:at]); !errors.Is(err, store.ErrDamaged) {
 			t.Fatalf("cut at %d: %v", at, err)
 		}
-		if err := read(data[at+1:]); !errors.Is(err, output.ErrDamaged) {
+		if err := read(data[at+1:]); !errors.Is(err, store.ErrDamaged) {
 			t.Fatalf("without the first %d bytes: %v", at+1, err)
 		}
-		changed := bytes.Clone(data)
-		changed[at] ^= 0x81
-		if err := read(changed); at >= start && !errors.Is(err, output.ErrDamaged) {
-			t.Fatalf("changed at %d: %v", at, err)
-		}
-		binary.BigEndian.PutUint32(changed[end:], crc32.ChecksumIEEE(changed[start:end]))
-		_ = read(changed)
+		_ = read(forge(t, o, func(i int, frame []byte) []byte {
+			const index = 4 // after the schema, the dictionary and two batches
+			if i >= index && at < len(frame) {
+				frame[at] ^= 0x81
+			}
+			return frame
+		}))
 	}
 }

@@ -1,15 +1,9 @@
 package exchange
 
 import (
-	"encoding/binary"
-	"fmt"
-	"io"
-
 	"github.com/apache/arrow-go/v18/arrow/ipc"
-	"github.com/apache/arrow-go/v18/arrow/memory"
 	"google.golang.org/protobuf/encoding/protowire"
 
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store/output"
 )
 
@@ -23,6 +17,7 @@ const (
 type messages struct {
 	w     *Writer
 	began bool
+	parts [][]byte // reused for each frame
 }
 
 // Start has nothing to write.
@@ -32,53 +27,29 @@ func (m *messages) Start() error { return nil }
 func (m *messages) WritePayload(payload ipc.Payload) error {
 	metadata := payload.Meta()
 	defer metadata.Release()
-	put, err := m.destination(metadata)
+	parts, body := append(m.parts[:0], nil), 0
+	err := payload.SerializeBody(writeFunc(func(p []byte) error {
+		parts, body = append(parts, p), body+len(p)
+		return nil
+	}))
 	if err != nil {
 		return err
 	}
-	body := 0
-	if err := payload.SerializeBody(writeFunc(func(p []byte) error { body += len(p); return nil })); err != nil {
-		return err
+	parts[0], m.parts = m.head(metadata.Bytes(), body), parts
+	defer clear(parts)
+	if m.w.index != nil {
+		if err := m.w.index.note(metadata, parts, m.w.frames.Size()); err != nil {
+			return err
+		}
 	}
-	head := m.head(metadata.Bytes(), body)
-	size := len(head) - lengthBytes + body
-	if size > output.MaxFrame {
-		return fmt.Errorf("a batch of records has %d bytes: at most %d can be passed on", size, output.MaxFrame)
-	}
-	binary.BigEndian.PutUint32(head, uint32(size))
-	if err := put(head); err != nil {
-		return err
-	}
-	return payload.SerializeBody(writeFunc(put))
-}
-
-// destination returns the function that writes a message. A keyed output's index gets a copy of the messages
-// before the first records, because readers begin in the middle.
-func (m *messages) destination(metadata *memory.Buffer) (func([]byte) error, error) {
-	x := m.w.index
-	if x == nil {
-		return m.w.put, nil
-	}
-	message := ipc.NewMessage(metadata, memory.NewBufferBytes(nil))
-	defer message.Release()
-	switch {
-	case message.Type() == ipc.MessageRecordBatch:
-		x.began = true
-		return m.w.put, nil
-	case x.began:
-		return nil, processor.Fatal("the stage's output can't be exchanged: the dictionary of a column changes; cast the column to VARCHAR")
-	}
-	return func(p []byte) error {
-		x.head = append(x.head, p...)
-		return m.w.put(p)
-	}, nil
+	return m.w.WriteFrame(parts...)
 }
 
 // head returns the start of a frame, up to the body. It pads the metadata, so that the body is aligned and
 // can be read in place.
 func (m *messages) head(metadata []byte, body int) []byte {
 	const aligned = 8
-	head := make([]byte, lengthBytes, lengthBytes+len(metadata)+4*aligned)
+	head := make([]byte, 0, len(metadata)+4*aligned)
 	if !m.began {
 		m.began = true
 		return protowire.AppendBytes(protowire.AppendTag(head, headerField, protowire.BytesType), metadata)
@@ -103,20 +74,24 @@ type writeFunc func([]byte) error
 
 func (f writeFunc) Write(p []byte) (int, error) { return len(p), f(p) }
 
-// message returns the next Arrow message of an output, in newly allocated memory.
-func (f *frames) message() (metadata, body []byte, err error) {
-	n, err := f.next()
+// readMessage returns the next Arrow message of an output, in newly allocated memory. The output's frames have
+// at most limit bytes.
+func readMessage(from *output.Reader, limit int64) (metadata, body []byte, err error) {
+	n, err := from.OwnFrame()
 	if err != nil {
 		return nil, nil, err
 	}
-	frame := make([]byte, n)
-	if _, err := io.ReadFull(f, frame); err != nil {
-		return nil, nil, f.failed(err)
+	if n > limit {
+		return nil, nil, from.Damaged("a frame is longer than the whole output")
+	}
+	frame, err := from.Rest(nil)
+	if err != nil {
+		return nil, nil, err
 	}
 	for len(frame) > 0 {
 		field, kind, size := protowire.ConsumeField(frame)
 		if size < 0 || kind != protowire.BytesType {
-			return nil, nil, f.damaged("a frame is no message")
+			return nil, nil, from.Damaged("a frame is not an Arrow message")
 		}
 		_, _, tag := protowire.ConsumeTag(frame)
 		switch value, _ := protowire.ConsumeBytes(frame[tag:]); field {

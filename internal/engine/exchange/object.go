@@ -8,12 +8,12 @@ import (
 	"io"
 
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // object is a store object that is being written.
 type object struct {
 	pipe *io.PipeWriter
-	size int64
 	made chan error // the result of the store's Create
 }
 
@@ -31,15 +31,6 @@ func create(ctx context.Context, in store.Store, name string) *object {
 	return o
 }
 
-// Write returns when the store has read all of p.
-func (o *object) Write(p []byte) (int, error) {
-	if len(p) == 0 {
-		return 0, nil
-	}
-	o.size += int64(len(p))
-	return o.pipe.Write(p)
-}
-
 // finish ends the content and waits for the store. With an end other than io.EOF, no object is created.
 func (o *object) finish(end error) error {
 	o.pipe.CloseWithError(end)
@@ -51,5 +42,5 @@ type content struct{ io.Reader }
 
 // WriteTo copies in larger pieces than io.Copy does.
 func (c content) WriteTo(to io.Writer) (int64, error) {
-	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, bufferBytes))
+	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, 2*output.FlushBytes))
 }

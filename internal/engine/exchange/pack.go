@@ -1,14 +1,13 @@
 package exchange
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"io"
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 )
 
@@ -19,75 +18,77 @@ const maxPackBytes = 256 << 20
 // parts are read.
 type pack struct {
 	*pb.Output
-	open opener
+	store store.Store
 
-	mu     sync.Mutex
-	each   [][]byte // the outputs; nil unless loaded
-	unread int      // outputs that were not opened yet
+	mu      sync.Mutex
+	members []member // nil unless loaded
+	unread  int      // members that were not opened yet
+}
+
+// member is one batch's output in a pack.
+type member struct {
+	span
+	data []byte
+}
+
+func (m member) open(ctx context.Context, from store.Store) *output.Reader {
+	return frames(ctx, from, m.of, m.data, m.from)
 }
 
 // packed returns the parts of a pack.
-func packed(o *pb.Output, from opener) []processor.Part {
-	p := &pack{Output: o, open: from}
+func packed(from store.Store, o *pb.Output) []processor.Part {
+	p := &pack{Output: o, store: from}
 	parts := make([]processor.Part, o.GetCount())
 	for i := range parts {
-		parts[i] = part(o, func(ctx context.Context) (io.ReadCloser, error) { return p.part(ctx, i) })
+		parts[i] = part(o, func(ctx context.Context) (*output.Reader, error) { return p.open(ctx, i) })
 	}
 	return parts
 }
 
-// part opens one output. Opening the last one frees the pack.
-func (p *pack) part(ctx context.Context, i int) (io.ReadCloser, error) {
+// open opens one member. Opening the last one frees the pack.
+func (p *pack) open(ctx context.Context, i int) (_ *output.Reader, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.each == nil {
-		if err := p.load(ctx); err != nil {
+	if p.members == nil {
+		if p.members, err = loadPack(ctx, p.store, p.Output, nil); err != nil {
 			return nil, err
 		}
-		p.unread = len(p.each)
+		p.unread = len(p.members)
 	}
-	data := p.each[i]
+	m := p.members[i]
 	if p.unread--; p.unread == 0 {
-		p.each = nil
+		p.members = nil
 	}
-	return io.NopCloser(bytes.NewReader(data)), nil
+	return m.open(ctx, p.store), nil
 }
 
-// load reads the pack, and splits it into its outputs.
-func (p *pack) load(ctx context.Context) error {
-	from, err := p.open(ctx)
+// loadPack returns the members of a pack. It reads the pack from content, or from the store if that is nil.
+func loadPack(ctx context.Context, from store.Store, p *pb.Output, content io.Reader) (members []member, err error) {
+	var data []byte
+	switch size := sizeOf(p); {
+	case size > maxPackBytes:
+		return nil, damaged(ctx, p, "it is too large for a pack")
+	case content == nil:
+		data, err = span{p, 0, size}.load(ctx, from)
+	default:
+		data = make([]byte, size)
+		_, err = io.ReadFull(content, data)
+	}
 	if err != nil {
-		return err
+		return nil, err
 	}
-	defer from.Close()
-	p.each, err = readPack(p.Output, from)
-	return err
-}
-
-// readPack returns the outputs in a pack's content.
-func readPack(p *pb.Output, content io.Reader) (each [][]byte, _ error) {
-	f := frames{of: p}
-	data, err := io.ReadAll(io.LimitReader(content, maxPackBytes+1))
-	if err != nil {
-		return nil, f.failed(err)
-	}
-	if len(data) > maxPackBytes {
-		return nil, f.damaged("it is too large for a pack")
-	}
-	all := bytes.NewReader(data)
-	f.Reader = output.NewReader(all)
-	for begin := 0; ; {
-		n, err := f.Frame()
-		switch end := len(data) - all.Len(); {
-		case errors.Is(err, io.EOF) && len(each) == int(p.GetCount()):
-			return each, nil
-		case errors.Is(err, io.EOF):
-			return nil, f.damaged("outputs are missing")
+	all := frames(ctx, from, p, data, 0)
+	for begin := int64(0); ; {
+		n, err := all.Frame()
+		switch end := all.Offset(); {
+		case err == io.EOF && len(members) == int(p.GetCount()):
+			return members, nil
+		case err == io.EOF:
+			return nil, all.Damaged("outputs are missing")
 		case err != nil:
-			return nil, f.failed(err)
+			return nil, err
 		case n == 0:
-			each = append(each, data[begin:end])
-			begin = end
+			members, begin = append(members, member{span{p, begin, end}, data[begin:end]}), end
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package exchange
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -17,6 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // tailBytes is how much of an object's end is read for its index. A longer index takes a second read.
@@ -185,37 +185,24 @@ func loadIndexes(ctx context.Context, from store.Store, outputs []*pb.Output) ([
 func loadIndex(ctx context.Context, from store.Store, o *pb.Output) ([]index, error) {
 	size := sizeOf(o)
 	tail, err := span{o, max(size-tailBytes, 0), size}.load(ctx, from)
-	if n, _ := indexLength(tail); n > int64(len(tail)) && n <= size {
-		tail, err = span{o, size - n, size}.load(ctx, from)
-	}
 	if err != nil {
 		return nil, err
 	}
-	x, err := parseIndex(tail, 0, size)
-	if err != nil {
-		return nil, (&frames{of: o}).damaged(err.Error())
-	}
-	return []index{x}, nil
+	x, err := readIndex(ctx, from, span{o, 0, size}, tail)
+	return []index{x}, err
 }
 
 // loadPackIndexes reads the indexes of a pack's outputs.
-func loadPackIndexes(ctx context.Context, from store.Store, o *pb.Output) (indexes []index, err error) {
-	pack, err := open(ctx, from, o)
+func loadPackIndexes(ctx context.Context, from store.Store, o *pb.Output) ([]index, error) {
+	members, err := loadPack(ctx, from, o, nil)
 	if err != nil {
 		return nil, err
 	}
-	defer pack.Close()
-	each, err := readPack(o, pack)
-	if err != nil {
-		return nil, err
-	}
-	offset := int64(0)
-	for _, one := range each {
-		x, err := parseIndex(one, offset, offset+int64(len(one)))
-		if err != nil {
-			return nil, (&frames{of: o}).damaged(err.Error())
+	indexes := make([]index, len(members))
+	for i, m := range members {
+		if indexes[i], err = readIndex(ctx, from, m.span, m.data); err != nil {
+			return nil, err
 		}
-		indexes, offset = append(indexes, x), offset+int64(len(one))
 	}
 	return indexes, nil
 }
@@ -251,7 +238,7 @@ func joinedPart(from store.Store, outputs []*pb.Output) processor.Part {
 			all := readAhead(ctx, from, spans)
 			defer all.close()
 			for _, o := range outputs {
-				if !yieldOutput(ctx, o, io.LimitReader(all, sizeOf(o)), yield) {
+				if !yieldOutput(ctx, from, o, io.LimitReader(all, sizeOf(o)), yield) {
 					return
 				}
 			}
@@ -261,24 +248,26 @@ func joinedPart(from store.Store, outputs []*pb.Output) processor.Part {
 }
 
 // yieldOutput reads the records of an output or a pack from its content. It reports whether to go on.
-func yieldOutput(ctx context.Context, o *pb.Output, content io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
-	readers := []io.Reader{content}
-	if o.GetCount() > 1 {
-		each, err := readPack(o, content)
-		if err != nil {
-			yield(nil, err)
-			return false
-		}
-		readers = nil
-		for _, data := range each {
-			readers = append(readers, bytes.NewReader(data))
-		}
-	}
-	for _, one := range readers {
-		for batch, err := range records(ctx, o, func(context.Context) (io.ReadCloser, error) { return io.NopCloser(one), nil }) {
+func yieldOutput(ctx context.Context, from store.Store, o *pb.Output, content io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
+	yieldAll := func(one *output.Reader) bool {
+		for batch, err := range records(ctx, o, func(context.Context) (*output.Reader, error) { return one, nil }) {
 			if !yield(batch, err) || err != nil {
 				return false
 			}
+		}
+		return true
+	}
+	if o.GetCount() <= 1 {
+		return yieldAll(output.NewReader(ctx, from, o.GetObject(), content, 0))
+	}
+	members, err := loadPack(ctx, from, o, content)
+	if err != nil {
+		yield(nil, err)
+		return false
+	}
+	for _, m := range members {
+		if !yieldAll(m.open(ctx, from)) {
+			return false
 		}
 	}
 	return true

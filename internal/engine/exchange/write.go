@@ -7,7 +7,6 @@ package exchange
 import (
 	"bytes"
 	"context"
-	"encoding/binary"
 	"fmt"
 	"io"
 	"log/slog"
@@ -22,14 +21,8 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-const (
-	// maxInline limits an inline output, in bytes.
-	maxInline = 64 << 10
-	// bufferBytes is the size of the write buffer, and so of the largest frame of bytes.
-	bufferBytes = 256 << 10
-	// lengthBytes is the size of a frame's length prefix.
-	lengthBytes = 4
-)
+// maxInline limits an inline output, in bytes before and after compression.
+const maxInline = 64 << 10
 
 // Writer writes the output of one attempt, and streams it to the store once it is too large to be inline. It
 // is a processor.Output.
@@ -38,16 +31,17 @@ type Writer struct {
 	store  store.Store
 	name   string
 	output *pb.Output
-	buffer []byte // frames not yet in the object; a frame of bytes lacks its length until seal
-	object *object
+	frames output.Writer
+	object *object     // nil until the first bytes go to the store
 	stream *ipc.Writer // nil unless the output has records
 	index  *indexer    // nil unless the output is keyed
-	framed bool        // the caller uses WriteFrame
 }
 
-// Create starts an output. A large output becomes the object with the given name.
+// Create starts an output. A large output becomes the object with the given name. Its frames are
+// compressed if they cross a network.
 func Create(ctx context.Context, in store.Store, name string, kind pb.OutputKind) *Writer {
 	w := &Writer{ctx: ctx, store: in, name: name, output: &pb.Output{Kind: kind, Count: 1}}
+	w.frames = output.Writer{To: (*objectWriter)(w), Compress: store.CrossesNetwork(in)}
 	if isKeyed(w.output) {
 		w.index = &indexer{}
 	}
@@ -59,28 +53,8 @@ func (w *Writer) Write(p []byte) (int, error) {
 	if w.index != nil {
 		return 0, processor.Fatal("the stage's output can't be exchanged: it is text, and not records")
 	}
-	for rest := p; len(rest) > 0; {
-		if len(w.buffer) == 0 {
-			w.buffer = append(w.buffer, make([]byte, lengthBytes)...)
-		}
-		n := min(len(rest), bufferBytes-len(w.buffer))
-		w.buffer = append(w.buffer, rest[:n]...)
-		w.output.Bytes += int64(n)
-		if rest = rest[n:]; len(w.buffer) == bufferBytes {
-			w.seal()
-			if err := w.flush(); err != nil {
-				return len(p) - len(rest), err
-			}
-		}
-	}
-	return len(p), nil
-}
-
-// seal sets the length of the frame of bytes in the buffer.
-func (w *Writer) seal() {
-	if len(w.buffer) > 0 {
-		binary.BigEndian.PutUint32(w.buffer, uint32(len(w.buffer)-lengthBytes))
-	}
+	w.output.Bytes += int64(len(p))
+	return w.frames.Write(p)
 }
 
 // WriteRecords writes records.
@@ -97,38 +71,23 @@ func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	return w.stream.Write(batch)
 }
 
-// WriteFrame writes p as one frame. It can't be mixed with the other write methods.
-func (w *Writer) WriteFrame(p []byte) error {
-	w.framed = true
-	return w.put(output.Append(nil, p))
+// WriteFrame writes the concatenated parts as one frame.
+func (w *Writer) WriteFrame(parts ...[]byte) error {
+	for _, p := range parts {
+		w.output.Bytes += int64(len(p))
+	}
+	return w.frames.Frame(parts...)
 }
 
-// put writes bytes that are already framed.
-func (w *Writer) put(p []byte) error {
-	w.output.Bytes += int64(len(p))
-	if len(w.buffer)+len(p) <= bufferBytes {
-		w.buffer = append(w.buffer, p...)
-		return nil
-	}
-	if err := w.flush(); err != nil {
-		return err
-	}
-	if len(p) < bufferBytes {
-		w.buffer = append(w.buffer, p...)
-		return nil
-	}
-	_, err := w.object.Write(p)
-	return err
-}
+// objectWriter writes a Writer's frames to its object.
+type objectWriter Writer
 
-// flush writes the buffer to the object.
-func (w *Writer) flush() error {
+// Write begins the object at the first call.
+func (w *objectWriter) Write(p []byte) (int, error) {
 	if w.object == nil {
 		w.object = create(w.ctx, w.store, w.name)
 	}
-	_, err := w.object.Write(w.buffer)
-	w.buffer = w.buffer[:0]
-	return err
+	return w.object.pipe.Write(p)
 }
 
 // Finish completes the output. It returns nil if nothing was written.
@@ -148,18 +107,18 @@ func (w *Writer) end() error {
 		if err := w.endRecords(); err != nil {
 			return fmt.Errorf("end an output: %w", err)
 		}
-	} else if !w.framed {
-		w.seal()
 	}
-	if w.object == nil && len(w.buffer) == 0 {
+	if w.frames.Size() == 0 {
 		return nil
 	}
-	w.buffer = output.Append(w.buffer)
-	if w.object == nil && len(w.buffer) <= maxInline {
-		w.output.Data = bytes.Clone(w.buffer) // don't keep the buffer's spare capacity
+	if err := w.frames.Frame(); err != nil {
+		return err
+	}
+	if max(w.frames.Size(), w.output.GetBytes()) <= maxInline {
+		w.output.Data = bytes.Clone(w.frames.Buffered()) // don't keep the buffer's spare capacity
 		return nil
 	}
-	if err := w.flush(); err != nil {
+	if err := w.frames.Flush(); err != nil {
 		return err
 	}
 	o := w.object
@@ -168,7 +127,7 @@ func (w *Writer) end() error {
 		Drop(w.ctx, w.store, &pb.Output{Object: w.name}) // the object may exist despite the error
 		return fmt.Errorf("write an output: %w", err)
 	}
-	w.output.Object, w.output.ObjectBytes = w.name, o.size
+	w.output.Object, w.output.ObjectBytes = w.name, w.frames.Size()
 	return nil
 }
 
@@ -177,11 +136,7 @@ func (w *Writer) endRecords() error {
 	if err := w.stream.Close(); err != nil || w.index == nil {
 		return err
 	}
-	index, err := w.index.encode()
-	if err != nil {
-		return err
-	}
-	return w.put(output.Append(nil, index))
+	return w.writeIndex()
 }
 
 // Abandon discards the output. After Finish it does nothing.

@@ -1,17 +1,18 @@
 package sink
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 
+	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/store/output"
 )
 
 // NewCommit makes the step for one phase of the commit of a job's files.
@@ -70,21 +71,13 @@ func each(ctx context.Context, parts []processor.Part, read func(io.Reader) erro
 	return nil
 }
 
-// decode appends the files that outputs describe.
+// decode appends the files that a batch's output describes.
 func decode(from io.Reader, files []*pb.OutputFile) ([]*pb.OutputFile, error) {
-	for frames := output.NewReader(from); ; {
-		frame, err := frames.Next(nil)
-		if errors.Is(err, io.EOF) {
-			return files, nil
-		}
-		if err != nil {
-			return nil, err
-		}
-		if frame == nil { // the end of an output
-			continue
-		}
+	for all := bufio.NewReaderSize(from, 256); ; { // most lists have one file
 		file := &pb.OutputFile{}
-		if err := proto.Unmarshal(frame, file); err != nil {
+		if err := protodelim.UnmarshalFrom(all, file); err == io.EOF {
+			return files, nil
+		} else if err != nil {
 			return nil, err
 		}
 		files = append(files, file)

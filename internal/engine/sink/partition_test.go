@@ -30,7 +30,7 @@ func partitionFiles(t *testing.T, f *Folder, attempt string, folders ...string) 
 	if err != nil {
 		t.Fatal(err)
 	}
-	files, err := decode(strings.NewReader(string(out.GetData())), nil)
+	files, err := filesOf(t, out)
 	if err != nil {
 		t.Fatal(err)
 	}

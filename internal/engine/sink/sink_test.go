@@ -48,7 +48,7 @@ func written(t *testing.T, f *Folder, attempt, text string) *pb.OutputFile {
 	if err != nil {
 		t.Fatal(err)
 	}
-	files, err := decode(strings.NewReader(string(o.GetData())), nil)
+	files, err := filesOf(t, o)
 	if err != nil || len(files) != 1 || o.GetCount() != 1 || files[0].GetBytes() != int64(len(text)) {
 		t.Fatalf("the output %v has %v, %v", o, files, err)
 	}
@@ -380,7 +380,16 @@ func TestNamesOfWinnersAreChecked(t *testing.T) {
 	if _, err := f.names([]*pb.OutputFile{{Name: "a"}, {Name: "a"}}); !isOf(err, fatal) {
 		t.Errorf("two files of one name: %v", err)
 	}
-	if _, err := decode(strings.NewReader(string(output.Append(nil, []byte("?")))), nil); err == nil {
+	if _, err := decode(strings.NewReader("?"), nil); err == nil {
 		t.Error("half an output was taken")
 	}
+}
+
+// filesOf returns the files that an inline output lists.
+func filesOf(t *testing.T, o *pb.Output) ([]*pb.OutputFile, error) {
+	frames, err := output.Open(t.Context(), nil, o)
+	if err != nil {
+		return nil, err
+	}
+	return decode(frames.Bytes(), nil)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/klauspost/compress/gzip"
 	"github.com/klauspost/compress/zstd"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
@@ -132,8 +133,8 @@ type plain struct{ io.Writer }
 // Close has nothing to write.
 func (plain) Close() error { return nil }
 
-// Finish closes the last file, and returns an inline output with an OutputFile for each file. That is nil if
-// nothing was written, unless each input gets a file.
+// Finish closes the last file, and returns an inline output with an OutputFile for each file, each after its
+// length. The output is nil if nothing was written, unless each input gets a file.
 func (w *Writer) Finish() (*pb.Output, error) {
 	if w.folder.pattern != "" {
 		if err := w.open(nil); err != nil {
@@ -146,11 +147,11 @@ func (w *Writer) Finish() (*pb.Output, error) {
 	}
 	out := &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_FILES, Count: 1}
 	for _, file := range w.files {
-		frame, err := proto.Marshal(file)
+		encoded, err := proto.Marshal(file)
 		if err != nil {
 			return nil, err
 		}
-		out.Bytes, out.Data = out.GetBytes()+file.GetBytes(), output.Append(out.GetData(), frame)
+		out.Bytes, out.Data = out.GetBytes()+file.GetBytes(), output.Append(out.GetData(), protowire.AppendBytes(nil, encoded))
 	}
 	out.Data = output.Append(out.GetData())
 	return out, nil

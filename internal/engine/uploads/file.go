@@ -11,14 +11,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // File is an open upload. Sequential reads share one stream from the store, and other reads use
 // range requests.
 type File struct {
 	upload *pb.Upload
-	local  *os.File // the store's file, if it is on a local file system; otherwise nil
-
 	store  store.Store
 	object string
 	ctx    context.Context
@@ -31,9 +30,6 @@ type File struct {
 
 // ReadAt implements io.ReaderAt.
 func (f *File) ReadAt(p []byte, at int64) (int, error) {
-	if f.local != nil {
-		return f.local.ReadAt(p, at)
-	}
 	wanted := min(int64(len(p)), f.upload.GetSizeBytes()-at)
 	if wanted <= 0 {
 		return 0, io.EOF
@@ -58,7 +54,7 @@ func (f *File) read(p []byte, at int64) (int, error) {
 	}
 	if f.stream == nil {
 		var err error
-		if f.stream, err = f.store.Read(f.ctx, f.object, at, -1); err != nil {
+		if f.stream, err = f.open(at, f.upload.GetSizeBytes()); err != nil {
 			return 0, err
 		}
 	}
@@ -72,12 +68,28 @@ func (f *File) read(p []byte, at int64) (int, error) {
 
 // readRange reads with a separate range request.
 func (f *File) readRange(p []byte, at int64) (int, error) {
-	part, err := f.store.Read(f.ctx, f.object, at, int64(len(p)))
+	part, err := f.open(at, at+int64(len(p)))
 	if err != nil {
 		return 0, err
 	}
 	defer part.Close()
 	return io.ReadFull(part, p)
+}
+
+// open returns a reader of the file's bytes [from, to). It fetches the whole frames that hold them.
+func (f *File) open(from, to int64) (io.ReadCloser, error) {
+	const size = output.UploadFrameBytes
+	start, end := output.UploadOffset(from/size), output.UploadOffset((to+size-1)/size)
+	frames, err := output.OpenRange(f.ctx, f.store, f.object, start, end-start)
+	if err != nil {
+		return nil, err
+	}
+	content := frames.Bytes()
+	if _, err := io.CopyN(io.Discard, content, from%size); err != nil {
+		content.Close()
+		return nil, err
+	}
+	return content, nil
 }
 
 func (f *File) stop() {
@@ -89,9 +101,6 @@ func (f *File) stop() {
 
 // Close closes the file.
 func (f *File) Close() error {
-	if f.local != nil {
-		return f.local.Close()
-	}
 	f.cancel()
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -1,7 +1,6 @@
 package uploads
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -24,7 +23,6 @@ type Files struct {
 	source  []*pb.Upload // the job's inputs, or one table's files
 	uploads *Uploads
 	ctx     context.Context // the attempt's
-	seen    string          // the store's folder with the uploads; empty if it isn't visible locally
 
 	mu    sync.Mutex
 	held  []*copied
@@ -44,7 +42,7 @@ func (f *Files) Table(t *pb.Table) *Files {
 	if f == nil || f.tables[t.GetName()] == nil {
 		return nil
 	}
-	return &Files{job: f.job, source: f.tables[t.GetName()], uploads: f.uploads, ctx: f.ctx, seen: f.seen}
+	return &Files{job: f.job, source: f.tables[t.GetName()], uploads: f.uploads, ctx: f.ctx}
 }
 
 // HasPrograms reports whether any upload is for the job's programs.
@@ -57,11 +55,6 @@ func (f *Files) Open(path string) (*File, error) {
 		return nil, &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
 	}
 	opened := &File{store: f.uploads.store, object: f.object(i), upload: f.files[i]}
-	if f.seen != "" {
-		var err error
-		opened.local, err = os.Open(filepath.Join(f.seen, filepath.Base(opened.object)))
-		return opened, err
-	}
 	opened.ctx, opened.cancel = context.WithCancel(f.ctx)
 	return opened, nil
 }
@@ -84,13 +77,9 @@ func (f *Files) Path(path string) (string, error) {
 	if !there {
 		return "", &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
 	}
-	object := f.object(i)
-	at := filepath.Join(f.seen, filepath.Base(object))
-	if f.seen == "" {
-		at = filepath.Join(f.folder, filepath.Base(object))
-		if err := f.copy(i, at); err != nil {
-			return "", err
-		}
+	at := filepath.Join(f.folder, filepath.Base(f.object(i)))
+	if err := f.copy(i, at); err != nil {
+		return "", err
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -113,7 +102,7 @@ func (f *Files) Folder() string {
 	if len(f.Inputs()) == 0 {
 		return ""
 	}
-	return cmp.Or(f.seen, f.folder)
+	return f.folder
 }
 
 // Programs copies the programs' uploads into their working directory, and returns it. The result is
@@ -195,20 +184,20 @@ func (f *Files) fetch(i int, in *os.Root, name string) error {
 	if err := in.MkdirAll(filepath.Dir(name), 0o700); err != nil {
 		return err
 	}
-	content, err := f.uploads.store.Read(f.ctx, f.object(i), 0, -1)
+	frames, err := output.OpenRange(f.ctx, f.uploads.store, f.object(i), 0, -1)
 	if err != nil {
 		return err
 	}
-	defer content.Close()
+	defer frames.Close()
 	part := name + ".part"
 	_ = in.Remove(part) // a program may have put a pipe there; if it stays, the next call fails
 	file, err := in.OpenFile(part, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}
-	_, err = io.Copy(file, output.VerifyUpload(f.files[f.original(i)], content))
+	_, err = io.Copy(file, output.VerifyUpload(f.files[f.original(i)], frames.Bytes()))
 	if errors.Is(err, output.ErrUploadDiffers) {
-		err = processor.Fatal("the upload %s was changed in the store: submit the job again, and tell the operator", f.files[i].GetPath())
+		err = frames.Damaged("it differs from the file " + f.files[i].GetPath())
 	}
 	if err = errors.Join(err, file.Close()); err == nil {
 		err = executable(in, part)

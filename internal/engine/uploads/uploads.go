@@ -1,7 +1,7 @@
 // Package uploads gives a worker access to the files that clients have uploaded to the store. Text
-// is read from the store by range. Code that needs a path gets the store's own file if it is
-// visible locally, and otherwise a cached copy. The job lists the uploads, and the ledger decides
-// how long the store keeps them.
+// is read from the store by range. Code that needs a path gets a cached copy. Both are verified
+// against the upload's checksums. The job lists the uploads, and the ledger decides how long the
+// store keeps them.
 package uploads
 
 import (
@@ -16,7 +16,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/output"
 )
 
 // Uploads is a worker's cache of uploaded files. It is safe for concurrent use.
@@ -66,29 +65,11 @@ func (u *Uploads) Of(ctx context.Context, of *pb.JobContext) *Files {
 		j = newJob(of, u.folder)
 		u.jobs[j.number] = j
 	}
-	files := &Files{job: j, source: j.inputs, uploads: u, ctx: ctx, seen: u.seen(j.number)}
+	files := &Files{job: j, source: j.inputs, uploads: u, ctx: ctx}
 	if t := api.ScannedTable(of); t != nil {
 		files.source = j.tables[t.GetName()]
 	}
 	return files
-}
-
-// seen returns the resolved path of the store's folder with a job's uploads; empty if that folder
-// isn't visible on this machine.
-func (u *Uploads) seen(number uint64) string {
-	folder, ok := u.store.(interface{ Path(name string) string })
-	if !ok {
-		return ""
-	}
-	at := folder.Path(output.UploadPrefix(number))
-	if at == "" {
-		return ""
-	}
-	real, err := filepath.EvalSymlinks(at)
-	if err != nil {
-		return ""
-	}
-	return real
 }
 
 func newJob(of *pb.JobContext, folder string) *job {

@@ -1,7 +1,6 @@
 package uploads
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -15,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/storetest"
 )
 
 // counting counts how a store is read.
@@ -45,7 +45,7 @@ func uploaded(t *testing.T, in store.Store, files ...string) *pb.JobContext {
 		path, text := files[i], files[i+1]
 		name, program := strings.CutPrefix(path, "./")
 		job.Uploads = append(job.Uploads, &pb.Upload{Path: "/home/" + name, Name: name, SizeBytes: int64(len(text)), ModifiedUnixNanos: 5, Program: program})
-		if err := in.Create(t.Context(), output.UploadName(7, i/2), strings.NewReader(text)); err != nil {
+		if err := in.Create(t.Context(), output.UploadName(7, i/2), output.FrameUpload(strings.NewReader(text))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -54,7 +54,7 @@ func uploaded(t *testing.T, in store.Store, files ...string) *pb.JobContext {
 
 func TestReadingOnTakesOneStream(t *testing.T) {
 	in := &counting{Store: store.NewMemory()}
-	text := strings.Repeat("0123456789", 1000)
+	text := strings.Repeat("0123456789", 20_000)
 	files := New(in, t.TempDir(), 0).Of(t.Context(), uploaded(t, in, "a", text))
 	defer files.Close()
 	file, err := files.Open("/home/a")
@@ -62,24 +62,24 @@ func TestReadingOnTakesOneStream(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	if info, _ := file.Stat(); info.Size() != 10_000 || info.ModTime().UnixNano() != 5 || info.Name() != "a" {
+	if info, _ := file.Stat(); info.Size() != 200_000 || info.ModTime().UnixNano() != 5 || info.Name() != "a" {
 		t.Errorf("it is %v", info)
 	}
-	got, err := io.ReadAll(io.NewSectionReader(file, 0, 10_000))
+	got, err := io.ReadAll(io.NewSectionReader(file, 0, 200_000))
 	if err != nil || string(got) != text || in.reads != 1 {
 		t.Errorf("%d bytes in %d reads: %v", len(got), in.reads, err)
 	}
 	in.reads, in.bytes = 0, 0
-	for _, at := range []int64{9_990, 5_001, 3} { // a look here and there takes no more than it shows
+	for _, at := range []int64{199_990, 65_530, 3} { // a read fetches only the frames that it touches
 		p := make([]byte, 10)
 		if n, err := file.ReadAt(p, at); n != 10 || err != nil || string(p) != text[at:at+10] {
 			t.Errorf("at %d: %q, %v", at, p[:n], err)
 		}
 	}
-	if in.reads != 3 || in.bytes != 30 {
+	if in.reads != 3 || in.bytes > output.UploadOffset(4) {
 		t.Errorf("%d reads of %d bytes", in.reads, in.bytes)
 	}
-	if n, err := file.ReadAt(make([]byte, 20), 9_990); n != 10 || err != io.EOF {
+	if n, err := file.ReadAt(make([]byte, 20), 199_990); n != 10 || err != io.EOF {
 		t.Errorf("behind the end: %d, %v", n, err)
 	}
 	if _, err := files.Open("/home/b"); !errors.Is(err, os.ErrNotExist) {
@@ -145,27 +145,25 @@ func TestCopies(t *testing.T) {
 	}
 }
 
-// Where the store's folder is seen, nothing is copied.
-func TestAFolderThatIsSeen(t *testing.T) {
-	in, err := store.OpenScratch(t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer in.Close()
-	files := New(in, t.TempDir(), 0).Of(t.Context(), uploaded(t, in, "a", "text"))
+// A read fails only if it touches the damaged frame, and a copy always fails.
+func TestDamagedUploadIsNotRead(t *testing.T) {
+	const frame = output.UploadFrameBytes
+	in := storetest.NewDamaged(store.NewMemory())
+	files := New(in, t.TempDir(), 4*frame).Of(t.Context(), uploaded(t, in, "a", strings.Repeat("x", 3*frame)))
 	defer files.Close()
-	at, err := files.Path("/home/a")
-	text, failed := os.ReadFile(at)
-	if err != nil || failed != nil || string(text) != "text" || filepath.Dir(at) != files.Folder() {
-		t.Errorf("%s is %q: %v, %v", at, text, err, failed)
-	}
+	in.Flip(output.UploadName(7, 0), output.UploadOffset(1)+100, storetest.Always)
 	file, err := files.Open("/home/a")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	if got, err := io.ReadAll(io.NewSectionReader(file, 0, 4)); err != nil || !bytes.Equal(got, text) {
-		t.Errorf("%q, %v", got, err)
+	for at, damaged := range map[int64]bool{0: false, frame - 10: false, frame - 9: true, 2*frame - 1: true, 2 * frame: false, 3*frame - 10: false} {
+		if _, err := file.ReadAt(make([]byte, 10), at); errors.Is(err, store.ErrDamaged) != damaged || !damaged && err != nil {
+			t.Errorf("at %d: got %v, want damaged = %v", at, err, damaged)
+		}
+	}
+	if _, err := files.Path("/home/a"); !errors.Is(err, store.ErrDamaged) {
+		t.Errorf("a copy: got %v, want ErrDamaged", err)
 	}
 }
 
@@ -220,7 +218,7 @@ func TestAChangedProgramIsNotCopied(t *testing.T) {
 	files := New(in, t.TempDir(), 100).Of(t.Context(), job)
 	defer files.Close()
 	for range 2 { // the first try leaves no copy for the second
-		if _, err := files.Programs(); err == nil || !strings.Contains(err.Error(), "was changed in the store") {
+		if _, err := files.Programs(); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("got %v", err)
 		}
 	}

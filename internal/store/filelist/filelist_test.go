@@ -70,7 +70,7 @@ func TestSplits(t *testing.T) {
 		{[]*pb.Split{split(9000, 0, 10)}, ""},
 		{[]*pb.Split{split(7, 0, 11)}, ""},
 	} {
-		if got, err := splitsOf(t, NewReader(s), list, test.ends...); got != test.want || errors.Is(err, ErrDamaged) != (got == "") {
+		if got, err := splitsOf(t, NewReader(s), list, test.ends...); got != test.want || errors.Is(err, store.ErrDamaged) != (got == "") {
 			t.Errorf("%v: got %q, %v; want %q", test.ends, got, err, test.want)
 		}
 	}
@@ -123,12 +123,12 @@ func TestReaderDetectsDamage(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if got, err := splitsOf(t, NewReader(other), list, split(512, 0, 10)); !errors.Is(err, ErrDamaged) {
+		if got, err := splitsOf(t, NewReader(other), list, split(512, 0, 10)); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("%s: got %q, %v; want ErrDamaged", name, got, err)
 		}
 	}
 	s.err = io.ErrClosedPipe
-	if _, err := splitsOf(t, NewReader(s), list, split(0, 0, 10)); errors.Is(err, ErrDamaged) || !errors.Is(err, s.err) {
+	if _, err := splitsOf(t, NewReader(s), list, split(0, 0, 10)); errors.Is(err, store.ErrDamaged) || !errors.Is(err, s.err) {
 		t.Errorf("a store outage: got %v, want the store's error", err)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"iter"
 	"sync"
@@ -15,9 +14,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
 )
-
-// ErrDamaged means that a list is missing or differs from its plan. Reading it again won't help.
-var ErrDamaged = errors.New("the list of the job's files is missing or damaged")
 
 // cacheBytes limits a Reader's cache.
 const cacheBytes = 8 << 20
@@ -60,7 +56,7 @@ func (r *Reader) From(ctx context.Context, list *pb.FileList, first int64) iter.
 			}
 			f := &pb.Fragment{}
 			if n < 0 || proto.Unmarshal(encoded, f) != nil {
-				yield(nil, damaged(list.GetObject(), "has an invalid entry"))
+				yield(nil, store.Damaged(ctx, list.GetObject(), "it has an invalid entry"))
 				return
 			}
 			if block = block[n:]; !yield(f, nil) {
@@ -93,7 +89,7 @@ func (r *Reader) Splits(ctx context.Context, list *pb.FileList, ends []*pb.Split
 			}
 			i, from = i+1, 0
 		}
-		yield(nil, damaged(list.GetObject(), "doesn't match the plan's layout"))
+		yield(nil, store.Damaged(ctx, list.GetObject(), "it doesn't match the plan's layout"))
 	}
 }
 
@@ -119,16 +115,14 @@ func (r *Reader) read(ctx context.Context, p part) ([]byte, error) {
 		return data, nil
 	}
 	if p.from < 0 || p.to <= p.from || p.to-p.from > maxBlockBytes {
-		return nil, damaged(p.object, "has an invalid index")
+		return nil, store.Damaged(ctx, p.object, "it has an invalid index")
 	}
-	data, err := store.ReadAll(ctx, r.store, p.object, p.from, p.to-p.from)
-	switch sum := sha256.Sum256(data); {
-	case errors.Is(err, store.ErrMissing):
-		return nil, damaged(p.object, "is not in the store")
-	case err != nil:
+	data, err := store.ReadIntact(ctx, r.store, p.object, p.from, p.to-p.from, func(data []byte) bool {
+		sum := sha256.Sum256(data)
+		return string(sum[:]) == p.sum && int64(len(data)) == p.to-p.from
+	})
+	if err != nil {
 		return nil, fmt.Errorf("read the list of the job's files: %w", err)
-	case string(sum[:]) != p.sum || int64(len(data)) != p.to-p.from:
-		return nil, damaged(p.object, "has changed")
 	}
 	r.keep(p, data)
 	return data, nil
@@ -148,5 +142,3 @@ func (r *Reader) keep(p part, data []byte) {
 	r.cached += len(data) - len(r.cache[p])
 	r.cache[p] = data
 }
-
-func damaged(object, how string) error { return fmt.Errorf("%w: %s %s", ErrDamaged, object, how) }

@@ -69,6 +69,9 @@ type bucket struct{ client }
 
 var _ store.Store = (*bucket)(nil)
 
+// CrossesNetwork is always true. See store.CrossesNetwork.
+func (b *bucket) CrossesNetwork() bool { return true }
+
 // retry retries transient errors, with exponential backoff and jitter.
 func (b *bucket) retry(ctx context.Context, do func() error) error {
 	pause := firstBackoff

@@ -39,6 +39,14 @@ func Store(ctx context.Context, location string) (store.Store, error) {
 	return s, nil
 }
 
+// View opens a store that exists, for reading. Unlike Store, it writes nothing.
+func View(ctx context.Context, location string) (store.Store, error) {
+	if strings.Contains(location, "://") {
+		return Store(ctx, location)
+	}
+	return store.ViewFolder(location)
+}
+
 func openFolder(path string) (store.Store, error) {
 	if path == "" {
 		return nil, errors.New("open the store: it has no name; give a folder's path, or s3://, gs:// or azblob:// and a bucket")

@@ -4,46 +4,203 @@ import (
 	"bytes"
 	"errors"
 	"io"
+	"math/rand/v2"
+	"slices"
+	"strings"
 	"testing"
+	"testing/iotest"
+
+	"github.com/klauspost/compress/s2"
+
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/storetest"
 )
 
-// read returns the frames as text, with "|" after each output.
-func read(t *testing.T, data []byte) (string, error) {
-	t.Helper()
-	r, text := NewReader(bytes.NewReader(data)), ""
-	for {
-		frame, err := r.Next(make([]byte, 0, 2))
-		if errors.Is(err, io.EOF) {
-			return text, nil
+// readAll returns the frames before the first error, with an empty one after each output. It reads
+// step bytes at a time.
+func readAll(r *Reader, step int) (frames [][]byte, _ error) {
+	for buffer := make([]byte, step); ; {
+		if _, err := r.Frame(); err == io.EOF {
+			return frames, nil
+		} else if err != nil {
+			return frames, err
 		}
-		if err != nil {
-			return text, err
-		}
-		if text += string(frame); frame == nil {
-			text += "|"
+		var frame bytes.Buffer
+		_, err := io.CopyBuffer(struct{ io.Writer }{&frame}, r, buffer)
+		if frames = append(frames, frame.Bytes()); err != nil {
+			return frames, err
 		}
 	}
 }
 
-func TestFrames(t *testing.T) {
-	one := Append(Append(Append(nil, []byte("a"), []byte("bc")), []byte("d")))
-	two := Append(one, []byte("e"))
-	two = Append(two)
-	if got, err := read(t, two); got != "abcd|e|" || err != nil {
-		t.Errorf("got %q, %v; want abcd|e|", got, err)
-	}
-	if n, err := Count(two); n != 2 || err != nil {
-		t.Errorf("got %d outputs, %v; want 2", n, err)
-	}
-	for cut := 1; cut < len(one); cut++ {
-		if _, err := read(t, one[:cut]); !errors.Is(err, ErrDamaged) {
-			t.Errorf("read of the first %d bytes: got %v, want ErrDamaged", cut, err)
-		}
-		if _, err := Count(one[:cut]); !errors.Is(err, ErrDamaged) {
-			t.Errorf("Count of the first %d bytes: got %v, want ErrDamaged", cut, err)
+func inline(t *testing.T, data []byte) *Reader {
+	return NewReader(t.Context(), nil, "", bytes.NewReader(data), 0)
+}
+
+func encode(t testing.TB, compress bool, frames [][]byte) []byte {
+	var stored bytes.Buffer
+	w := Writer{To: &stored, Compress: compress}
+	for _, frame := range frames {
+		if err := w.Frame(frame[:len(frame)/3], nil, frame[len(frame)/3:]); err != nil {
+			t.Fatal(err)
 		}
 	}
-	if _, err := read(t, []byte{0x7f, 0xff, 0xff, 0xff, 1}); !errors.Is(err, ErrDamaged) {
-		t.Errorf("a length beyond the data: got %v, want ErrDamaged", err)
+	if err := w.Flush(); err != nil || w.Size() != int64(stored.Len()) {
+		t.Fatalf("the size is %d of %d bytes: %v", w.Size(), stored.Len(), err)
 	}
+	return stored.Bytes()
+}
+
+func text(n int) []byte { return bytes.Repeat([]byte("0123456789"), n/10+1)[:n] }
+
+func noise(n int) []byte {
+	b := make([]byte, n)
+	rand.NewChaCha8([32]byte{}).Read(b)
+	return b
+}
+
+func equal(a, b [][]byte) bool { return slices.EqualFunc(a, b, bytes.Equal) }
+
+func TestFramesComeBackAsWritten(t *testing.T) {
+	for _, size := range []int{1, minCompressBytes, pieceBytes - 1, pieceBytes, pieceBytes + 1, 3 * pieceBytes, FlushBytes + 7} {
+		want := [][]byte{text(size), noise(size), nil, slices.Concat(noise(size), text(size)), nil}
+		for _, compress := range []bool{false, true} {
+			data := encode(t, compress, want)
+			for _, step := range []int{1000, pieceBytes, 1 << 20} {
+				if got, err := readAll(inline(t, data), step); err != nil || !equal(got, want) {
+					t.Errorf("size %d, compress %v, step %d: got %d other frames, %v", size, compress, step, len(got), err)
+				}
+			}
+			if n, err := Count(data); n != 2 || err != nil {
+				t.Errorf("size %d, compress %v: got %d outputs, %v; want 2", size, compress, n, err)
+			}
+		}
+	}
+}
+
+func TestOnlySmallerPiecesAreCompressed(t *testing.T) {
+	if n := len(encode(t, true, [][]byte{text(pieceBytes)})); n > 100 {
+		t.Errorf("repeated text takes %d bytes", n)
+	}
+	if random := noise(pieceBytes); !bytes.Equal(encode(t, true, [][]byte{random}), Append(nil, random)) {
+		t.Error("random bytes are not stored as they are")
+	}
+}
+
+// Stored outputs outlive the program that wrote them.
+func TestFormatIsStable(t *testing.T) {
+	const want = "\x00\x00\x00\x09\x00\x00\x00\x09\xe3\x06\x92\x83\x75\x0e\xfb\xd8123456789" +
+		"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x2b\x60\xb5\x5d"
+	if got := Single([]byte("123456789")); string(got) != want {
+		t.Errorf("got %+q, want %+q", got, want)
+	}
+}
+
+// A reader never returns a changed byte. It recovers if the second read is right.
+func TestEveryByteIsChecked(t *testing.T) {
+	want := [][]byte{[]byte("raw"), text(pieceBytes + 1000), nil, []byte("another output"), nil}
+	data, s := encode(t, true, want), storetest.NewDamaged(store.NewMemory())
+	if err := s.Create(t.Context(), "o", bytes.NewReader(data)); err != nil {
+		t.Fatal(err)
+	}
+	read := func(step int) ([][]byte, error) {
+		r, err := OpenRange(t.Context(), s, "o", 0, -1)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer r.Close()
+		return readAll(r, step)
+	}
+	for at := range data {
+		for _, step := range []int{1000, pieceBytes} {
+			s.Flip("o", int64(at), 1)
+			if got, err := read(step); err != nil || !equal(got, want) {
+				t.Fatalf("byte %d changed in transit: got other frames, %v", at, err)
+			}
+			s.Flip("o", int64(at), 2) // a third read would be right
+			got, err := read(step)
+			if d, ok := errors.AsType[*store.Damage](err); !ok || d.Object != "o" || !bytes.HasPrefix(slices.Concat(want...), slices.Concat(got...)) {
+				t.Fatalf("byte %d changed: got %v, want damage and no wrong bytes", at, err)
+			}
+		}
+		s.Flip("o", int64(at), storetest.Always)
+		changed := bytes.Clone(data)
+		changed[at] ^= 0x80
+		_, errCount := Count(changed)
+		if err := Verify(t.Context(), s, "o"); !errors.Is(err, store.ErrDamaged) || !errors.Is(errCount, store.ErrDamaged) {
+			t.Fatalf("byte %d changed: Verify returns %v, and Count %v", at, err, errCount)
+		}
+	}
+}
+
+func TestTruncatedOutputsAreDamaged(t *testing.T) {
+	data := encode(t, true, [][]byte{[]byte("abc"), text(pieceBytes + 5), nil})
+	for cut := 1; cut < len(data); cut++ {
+		_, errCount := Count(data[:cut])
+		if _, err := readAll(inline(t, data[:cut]), 100); !errors.Is(err, store.ErrDamaged) || !errors.Is(errCount, store.ErrDamaged) {
+			t.Errorf("the first %d bytes: the reader returns %v, and Count %v", cut, err, errCount)
+		}
+	}
+}
+
+// A broken connection is worth a retry, and damage is not.
+func TestBrokenConnectionIsNoDamage(t *testing.T) {
+	broken := io.MultiReader(bytes.NewReader(Single(text(100))[:50]), iotest.ErrReader(io.ErrUnexpectedEOF))
+	if _, err := readAll(NewReader(t.Context(), nil, "o", broken, 0), 100); !errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, store.ErrDamaged) {
+		t.Errorf("got %v", err)
+	}
+}
+
+// piece returns a piece with fitting checksums.
+func piece(left int, c codec, body []byte) []byte {
+	b := make([]byte, HeaderBytes)
+	header{left, c, len(body), checksum(body)}.put(b)
+	return append(b, body...)
+}
+
+func TestForgedPiecesAreRefused(t *testing.T) {
+	for want, data := range map[string][]byte{
+		"a compressed frame has an invalid length": piece(pieceBytes, codecS2, s2.Encode(nil, make([]byte, 16<<20))),
+		"can't be decompressed":                    piece(100, codecS2, []byte{100, 0xff}),
+		"unknown codec":                            piece(1, codecS2+1, []byte{1}),
+		"a piece of a frame has an invalid length": piece(1, codecRaw, []byte{1, 2}),
+		": a frame has an invalid length":          append(piece(pieceBytes+2, codecRaw, text(pieceBytes)), piece(1, codecRaw, []byte{1})...),
+	} {
+		if _, err := readAll(inline(t, Append(data)), 100); !errors.Is(err, store.ErrDamaged) || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+}
+
+func TestUploadsAreFramed(t *testing.T) {
+	for _, size := range []int{0, 1, UploadFrameBytes, 2*UploadFrameBytes + 1} {
+		stored, err := io.ReadAll(FrameUpload(bytes.NewReader(noise(size))))
+		if err != nil || int64(len(stored)) != UploadObjectBytes(int64(size)) {
+			t.Errorf("%d bytes take %d, want %d: %v", size, len(stored), UploadObjectBytes(int64(size)), err)
+		}
+		if got, err := io.ReadAll(inline(t, stored).Bytes()); err != nil || !bytes.Equal(got, noise(size)) {
+			t.Errorf("%d bytes come back as %d others: %v", size, len(got), err)
+		}
+	}
+}
+
+// FuzzReader reads any bytes, and a forged piece that passes the checksums.
+func FuzzReader(f *testing.F) {
+	f.Add(Single([]byte("abc")), uint32(3), byte(codecRaw))
+	f.Add(encode(f, true, [][]byte{text(pieceBytes + 600), nil}), uint32(MaxFrame), byte(codecS2))
+	f.Add(s2.Encode(nil, text(600)), uint32(600), byte(codecS2))
+	f.Fuzz(func(t *testing.T, data []byte, left uint32, c byte) {
+		for _, data := range [][]byte{data, Append(piece(int(left), codec(c), data))} {
+			frames, err := readAll(inline(t, data), 1000)
+			if err != nil && !errors.Is(err, store.ErrDamaged) {
+				t.Fatalf("got %v, want ErrDamaged", err)
+			}
+			if _, errCount := Count(data); err == nil && errCount != nil {
+				t.Fatalf("Count refuses what the reader accepts: %v", errCount)
+			}
+			if again, _ := readAll(inline(t, encode(t, c%2 == 0, frames)), pieceBytes); !equal(again, frames) {
+				t.Fatal("the frames don't come back as written")
+			}
+		}
+	})
 }

@@ -37,3 +37,49 @@ func (v *verifier) Read(into []byte) (int, error) {
 	}
 	return n, err
 }
+
+// UploadFrameBytes is the size of each frame of a stored upload, except the last. The frames are
+// never compressed, so a reader can compute where a byte is.
+const UploadFrameBytes = pieceBytes
+
+// UploadOffset returns the offset of a frame in a stored upload.
+func UploadOffset(frame int64) int64 { return frame * (HeaderBytes + UploadFrameBytes) }
+
+// UploadObjectBytes returns the size of the object that holds a file of the given size.
+func UploadObjectBytes(size int64) int64 {
+	frames := (size + UploadFrameBytes - 1) / UploadFrameBytes
+	return size + (frames+1)*HeaderBytes
+}
+
+// FrameUpload returns the content of the object that holds a file.
+func FrameUpload(file io.Reader) io.Reader { return &framer{file: file} }
+
+type framer struct {
+	file   io.Reader
+	plain  bytes.Buffer
+	framed []byte
+	unread []byte // the end of framed
+	ended  bool   // framed has the empty frame
+}
+
+// Read reads one frame from the file at a time.
+func (f *framer) Read(into []byte) (int, error) {
+	if len(f.unread) == 0 {
+		if f.ended {
+			return 0, io.EOF
+		}
+		f.plain.Reset()
+		n, err := f.plain.ReadFrom(io.LimitReader(f.file, UploadFrameBytes))
+		if err != nil {
+			return 0, err
+		}
+		f.framed = Append(f.framed[:0], f.plain.Bytes())
+		if f.ended = n < UploadFrameBytes; f.ended && n > 0 {
+			f.framed = Append(f.framed)
+		}
+		f.unread = f.framed
+	}
+	n := copy(into, f.unread)
+	f.unread = f.unread[n:]
+	return n, nil
+}

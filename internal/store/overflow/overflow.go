@@ -8,7 +8,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"errors"
-	"fmt"
 	"strings"
 	"sync"
 
@@ -22,9 +21,6 @@ import (
 
 // InlineBytes is the largest context, lease or list of fragments that a message carries.
 const InlineBytes = 512 << 10
-
-// ErrDamaged means that an object is missing or differs from its hash. Reading it again won't help.
-var ErrDamaged = errors.New("the stored part of the job is missing or damaged")
 
 // Write stores an encoded message under a prefix. Equal messages share one object.
 func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (*pb.Overflow, error) {
@@ -121,15 +117,29 @@ func read[M proto.Message](ctx context.Context, r *Reader, o *pb.Overflow, empty
 	if cached, ok := e.message.(M); ok {
 		return cached, nil
 	}
-	data, err := store.ReadAll(ctx, r.store, o.GetObject(), 0, o.GetObjectBytes())
-	switch sum := sha256.Sum256(data); {
-	case err != nil && !errors.Is(err, store.ErrMissing):
+	data, err := load(ctx, r.store, o)
+	if err != nil {
 		return empty, err
-	case err != nil || !bytes.Equal(sum[:], o.GetSha256()) || proto.Unmarshal(data, empty) != nil:
-		return empty, fmt.Errorf("%w: %s", ErrDamaged, o.GetObject())
+	}
+	if proto.Unmarshal(data, empty) != nil {
+		return empty, store.Damaged(ctx, o.GetObject(), "it holds an invalid message")
 	}
 	e.message = empty
 	return empty, nil
+}
+
+// load returns an object's verified content.
+func load(ctx context.Context, from store.Store, o *pb.Overflow) ([]byte, error) {
+	return store.ReadIntact(ctx, from, o.GetObject(), 0, o.GetObjectBytes(), func(data []byte) bool {
+		sum := sha256.Sum256(data)
+		return bytes.Equal(sum[:], o.GetSha256())
+	})
+}
+
+// Verify checks an object against the hash in its name.
+func Verify(ctx context.Context, from store.Store, object store.Object) error {
+	_, err := load(ctx, from, &pb.Overflow{Object: object.Name, ObjectBytes: object.Size, Sha256: output.OverflowSum(object.Name)})
+	return err
 }
 
 // entry returns an object's place in the cache. Random other objects make room for a new one.

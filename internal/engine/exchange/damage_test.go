@@ -1,0 +1,105 @@
+package exchange
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/storetest"
+)
+
+// readEveryWay reads an output whole and as a table. It also reads a keyed output in three ranges.
+func readEveryWay(t *testing.T, in store.Store, o *pb.Output) (got []string, _ error) {
+	outputs := []*pb.Output{o}
+	table, _ := new(Reader).Open(t.Context(), in, &pb.Read{Table: "t"}, outputs, Share{})
+	for _, part := range slices.Concat(table.Parts, Parts(in, outputs)) {
+		text, err := consume(t.Context(), part)
+		if err != nil {
+			return nil, err
+		}
+		got = append(got, text)
+	}
+	for p := int64(0); isKeyed(o) && p < 3; p++ {
+		values, err := readShare(t.Context(), &Reader{}, in, byRange, outputs, Share{p, p + 1, 3})
+		if err != nil {
+			return nil, err
+		}
+		got = append(got, strings.Join(values, ","))
+	}
+	return got, nil
+}
+
+// everyKind writes each kind of output as an object of one batch, and as a pack.
+func everyKind(t *testing.T, in store.Store) (outputs []*pb.Output) {
+	for name, create := range map[string]func(name string, rows int) *pb.Output{
+		"bytes": func(name string, rows int) *pb.Output { return write(t, in, name, fmt.Sprint(numbered(rows, 300))) },
+		"keyed": func(name string, rows int) *pb.Output {
+			return writeRows(t, in, name, byRange, numbered(rows, 300), 25)
+		},
+		"records": func(name string, rows int) *pb.Output {
+			w := Create(t.Context(), in, name, ofRecords)
+			if err := w.WriteRecords(keyedBatch(byRange, numbered(rows, 300)...)); err != nil {
+				t.Fatal(err)
+			}
+			return finish(t, w)
+		},
+	} {
+		a, b := create("", 30), create("", 40)
+		data := slices.Concat(a.GetData(), b.GetData())
+		pack := &pb.Output{Kind: a.GetKind(), Count: 2, Bytes: a.GetBytes() + b.GetBytes(), Object: name + "-pack", ObjectBytes: int64(len(data))}
+		if err := in.Create(t.Context(), pack.GetObject(), bytes.NewReader(data)); err != nil {
+			t.Fatal(err)
+		}
+		outputs = append(outputs, create(name, 200), pack)
+	}
+	slices.SortFunc(outputs, func(a, b *pb.Output) int { return strings.Compare(a.GetObject(), b.GetObject()) })
+	return outputs
+}
+
+// Compression changes the stored size. The sizes that the ledger plans with, and the partitions, stay the same.
+func TestCompressedOutputsReadTheSame(t *testing.T) {
+	local, distant := store.NewMemory(), &storetest.Damaged{Store: store.NewMemory(), Distant: true}
+	compressed := everyKind(t, distant)
+	for i, raw := range everyKind(t, local) {
+		o := compressed[i]
+		if raw.GetObjectBytes() < raw.GetBytes() || o.GetObjectBytes() > raw.GetBytes()/2 || o.GetBytes() < raw.GetBytes()*99/100 {
+			t.Errorf("got %v, and without compression %v", o, raw)
+		}
+		want, errRaw := readEveryWay(t, local, raw)
+		if got, err := readEveryWay(t, distant, o); err != nil || errRaw != nil || !slices.Equal(got, want) {
+			t.Errorf("%s reads differently: %v, %v", o.GetObject(), err, errRaw)
+		}
+	}
+}
+
+func TestAChangedByteIsNeverRead(t *testing.T) {
+	for _, distant := range []bool{false, true} {
+		in := &storetest.Damaged{Store: store.NewMemory(), Distant: distant}
+		for _, o := range everyKind(t, in) {
+			want, err := readEveryWay(t, in, o)
+			if err != nil {
+				t.Fatal(err)
+			}
+			size := o.GetObjectBytes()
+			for _, at := range []int64{0, 4, 20, size / 4, size / 2, size - trailerBytes - 1, size - 17, size - 1} {
+				in.Flip(o.GetObject(), at, 1)
+				if got, err := readEveryWay(t, in, o); err != nil || !slices.Equal(got, want) {
+					t.Errorf("%v, byte %d changed in transit: got other records, %v", o, at, err)
+				}
+				in.Flip(o.GetObject(), at, storetest.Always)
+				got, err := readEveryWay(t, in, o)
+				d, damaged := errors.AsType[*store.Damage](err)
+				unread := isKeyed(o) && at <= 20 && slices.Equal(got, want) // the index has a copy of the schema
+				if !unread && (!damaged || d.Object != o.GetObject()) {
+					t.Errorf("%v, byte %d changed: got %v, want damage", o, at, err)
+				}
+			}
+			in.Flip("", 0, 0)
+		}
+	}
+}

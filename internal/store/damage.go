@@ -1,0 +1,66 @@
+package store
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+)
+
+// ErrDamaged means that an object differs from what was written. Reading it again won't help.
+var ErrDamaged = errors.New("damaged")
+
+// Damage is the error for a damaged object. It wraps ErrDamaged.
+type Damage struct {
+	Object  string // empty for an output that a message carries
+	Problem string // a sentence that calls the object "it"
+}
+
+// Error names the object and its problem.
+func (d *Damage) Error() string {
+	if d.Object == "" {
+		return fmt.Sprintf("an inline output is %v: %s", ErrDamaged, d.Problem)
+	}
+	return fmt.Sprintf("the object %s in the store is %v: %s", d.Object, ErrDamaged, d.Problem)
+}
+
+// Unwrap returns ErrDamaged.
+func (d *Damage) Unwrap() error { return ErrDamaged }
+
+// WrongChecksum is the Problem of an object whose bytes have changed.
+const WrongChecksum = "it doesn't match its checksum"
+
+// DamageAdvice ends a message that tells a job's user of damage.
+const DamageAdvice = "submit the job again, and have the store checked with millrace store check"
+
+type damageKey struct{}
+
+// WatchDamage returns a context whose reads keep the first damage that they find in first. A read
+// error may pass through DuckDB or a user's program, which can reword or ignore it.
+func WatchDamage(ctx context.Context, first *atomic.Pointer[Damage]) context.Context {
+	return context.WithValue(ctx, damageKey{}, first)
+}
+
+// Damaged returns the error for a damaged object, and reports it to the context's WatchDamage.
+func Damaged(ctx context.Context, object, problem string) error {
+	d := &Damage{object, problem}
+	if first, ok := ctx.Value(damageKey{}).(*atomic.Pointer[Damage]); ok {
+		first.CompareAndSwap(nil, d)
+	}
+	return d
+}
+
+// ReadIntact is ReadAll for bytes that have a checksum. If they aren't intact, it reads them once
+// more, because they may have changed in transit. A missing object counts as damaged.
+func ReadIntact(ctx context.Context, s Store, name string, offset, length int64, intact func([]byte) bool) ([]byte, error) {
+	for range 2 {
+		data, err := ReadAll(ctx, s, name, offset, length)
+		if errors.Is(err, ErrMissing) {
+			return nil, Damaged(ctx, name, "it is missing")
+		}
+		if err != nil || intact(data) {
+			return data, err
+		}
+	}
+	return nil, Damaged(ctx, name, WrongChecksum)
+}

@@ -1,0 +1,131 @@
+package output
+
+import (
+	"fmt"
+	"io"
+
+	"github.com/klauspost/compress/s2"
+)
+
+const (
+	// FlushBytes is how much a Writer collects before it writes.
+	FlushBytes = 256 << 10
+	// minCompressBytes is the smallest piece that is worth compressing.
+	minCompressBytes = 512
+)
+
+// Writer writes frames. Without To, it keeps them all.
+type Writer struct {
+	// To gets the frames, in writes of FlushBytes or a little more.
+	To io.Writer
+	// Compress stores each piece compressed if that makes it smaller.
+	Compress bool
+
+	buffer  []byte // bytes that To doesn't have yet
+	flushed int64
+	open    int    // the size of the unfinished piece that ends the buffer, with its header; or 0
+	scratch []byte // for compression
+}
+
+// Append appends one uncompressed frame with the concatenated parts to b. An empty frame ends the
+// output. The frame must have at most MaxFrame bytes.
+func Append(b []byte, parts ...[]byte) []byte {
+	w := Writer{buffer: b}
+	if err := w.Frame(parts...); err != nil {
+		panic(err)
+	}
+	return w.buffer
+}
+
+// Single returns an output with one frame. See ReadSingle.
+func Single(frame []byte) []byte { return Append(Append(nil, frame)) }
+
+// Frame writes one frame with the concatenated parts. An empty frame ends the output.
+func (w *Writer) Frame(parts ...[]byte) error {
+	left := 0
+	for _, p := range parts {
+		left += len(p)
+	}
+	if left > MaxFrame {
+		return fmt.Errorf("a batch of records has %d bytes: at most %d can be passed on", left, MaxFrame)
+	}
+	if w.open > 0 {
+		w.seal(w.open - HeaderBytes) // the last frame of Write
+	}
+	for _, p := range parts {
+		for len(p) > 0 {
+			if p = w.fill(p); w.full() && left > pieceBytes {
+				w.seal(left)
+				left -= pieceBytes
+				if err := w.flushIfDue(); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	w.fill(nil) // an empty frame has no piece yet
+	w.seal(left)
+	return w.flushIfDue()
+}
+
+// Write writes bytes for which the frames' bounds don't matter. Each frame is one piece.
+func (w *Writer) Write(p []byte) (int, error) {
+	for rest := p; len(rest) > 0; {
+		if rest = w.fill(rest); w.full() {
+			w.seal(pieceBytes)
+			if err := w.flushIfDue(); err != nil {
+				return len(p) - len(rest), err
+			}
+		}
+	}
+	return len(p), nil
+}
+
+// fill adds the start of p to the open piece or to a new one, and returns the rest.
+func (w *Writer) fill(p []byte) []byte {
+	if w.open == 0 {
+		w.buffer, w.open = append(w.buffer, make([]byte, HeaderBytes)...), HeaderBytes
+	}
+	n := min(len(p), HeaderBytes+pieceBytes-w.open)
+	w.buffer, w.open = append(w.buffer, p[:n]...), w.open+n
+	return p[n:]
+}
+
+func (w *Writer) full() bool { return w.open == HeaderBytes+pieceBytes }
+
+// seal finishes the open piece. Left is the size of the frame from this piece to its end.
+func (w *Writer) seal(left int) {
+	start := len(w.buffer) - w.open
+	h, body := header{left: left}, w.buffer[start+HeaderBytes:]
+	if w.Compress && len(body) >= minCompressBytes {
+		if w.scratch = s2.Encode(w.scratch[:cap(w.scratch)], body); len(w.scratch) < len(body) {
+			h.codec, body = codecS2, body[:copy(body, w.scratch)]
+		}
+	}
+	h.body, h.bodySum = len(body), checksum(body)
+	h.put(w.buffer[start:])
+	w.buffer, w.open = w.buffer[:start+HeaderBytes+len(body)], 0
+}
+
+func (w *Writer) flushIfDue() error {
+	if w.To == nil || len(w.buffer) < FlushBytes {
+		return nil
+	}
+	return w.Flush()
+}
+
+// Flush passes all frames to To. Call it after the output's end.
+func (w *Writer) Flush() error {
+	if len(w.buffer) == 0 {
+		return nil
+	}
+	_, err := w.To.Write(w.buffer)
+	w.flushed, w.buffer = w.Size(), w.buffer[:0]
+	return err
+}
+
+// Size returns the stored size of everything that was written, in bytes.
+func (w *Writer) Size() int64 { return w.flushed + int64(len(w.buffer)) }
+
+// Buffered returns the bytes that To doesn't have yet.
+func (w *Writer) Buffered() []byte { return w.buffer }

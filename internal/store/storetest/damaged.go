@@ -1,0 +1,55 @@
+package storetest
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"math"
+	"sync"
+
+	"github.com/millrace/millrace/internal/store"
+)
+
+// Always is the number of reads that see lasting damage.
+const Always = math.MaxInt
+
+// Damaged is a store whose readers see one changed byte.
+type Damaged struct {
+	store.Store
+	// Distant makes writers compress their frames, as for a bucket.
+	Distant bool
+
+	mu     sync.Mutex
+	object string
+	at     int64
+	reads  int // how many more reads see the change
+}
+
+// NewDamaged wraps a store. It changes nothing before Flip.
+func NewDamaged(s store.Store) *Damaged { return &Damaged{Store: s} }
+
+// CrossesNetwork returns Distant.
+func (d *Damaged) CrossesNetwork() bool { return d.Distant }
+
+// Flip changes a byte of an object for the next reads that include it. It undoes the earlier Flip.
+func (d *Damaged) Flip(object string, at int64, reads int) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.object, d.at, d.reads = object, at, reads
+}
+
+// Read implements store.Store.
+func (d *Damaged) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	data, err := store.ReadAll(ctx, d.Store, name, offset, length)
+	if err != nil {
+		return nil, err
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	included := name == d.object && offset <= d.at && d.at < offset+int64(len(data))
+	if included && d.reads > 0 {
+		data[d.at-offset] ^= 1
+		d.reads--
+	}
+	return io.NopCloser(bytes.NewReader(data)), nil
+}

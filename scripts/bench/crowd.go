@@ -17,31 +17,31 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// quietTime is how long the good client is measured alone.
+// quietTime is how long the well-behaved client is measured alone.
 const quietTime = 10 * time.Second
 
-// crowd has a client run small jobs alone, and then while ten others do what they can against the
-// coordinator: requests of 30 MB, jobs that nobody can run, and readers who don't read. All slots
-// are the good one's: those are shared by weights and quotas.
+// crowd measures one client's small jobs, first alone and then while ten hostile clients attack the
+// coordinator. The attacks are 30 MB requests, jobs that no worker can run, and results that are never
+// read. None of them takes a slot, because weights and quotas already protect slots.
 func (b *bench) crowd() error {
-	f, err := b.fleet("MILLRACE_MAX_MEMORY=512MiB")
+	c, err := b.newCluster("MILLRACE_MAX_MEMORY=512MiB")
 	if err != nil {
 		return err
 	}
-	defer f.stop()
-	pki, err := f.startSecured()
+	defer c.stop()
+	pki, err := c.startSecured()
 	if err != nil {
 		return err
 	}
-	if err := f.add("w1"); err != nil {
+	if err := c.addWorker("w1"); err != nil {
 		return err
 	}
-	good, err := f.person(pki, "good")
+	good, err := c.connectAs(pki, "good")
 	if err != nil {
 		return err
 	}
 	defer good.Close()
-	quiet, err := timesOf(good, quietTime)
+	quiet, err := timeSmallJobs(good, quietTime)
 	if err != nil {
 		return err
 	}
@@ -49,40 +49,39 @@ func (b *bench) crowd() error {
 	if err != nil {
 		return err
 	}
-	bad := exec.Command("nice", "-n", "19", self, "-harm", f.server, "-folder", pki)
-	bad.Stderr = os.Stderr
-	if err := bad.Start(); err != nil {
+	attackers := exec.Command("nice", "-n", "19", self, "-attack", c.server, "-folder", pki)
+	attackers.Stderr = os.Stderr
+	if err := attackers.Start(); err != nil {
 		return err
 	}
-	crowded, err := timesOf(good, b.crowded)
-	if err := errors.Join(err, bad.Process.Kill()); err != nil {
+	crowded, err := timeSmallJobs(good, b.crowded)
+	if err := errors.Join(err, attackers.Process.Kill()); err != nil {
 		return err
 	}
-	bad.Wait() //nolint:errcheck // it was killed
+	attackers.Wait() //nolint:errcheck // it was killed
 	fmt.Printf("%10s %9s %9s\n", "", "alone ms", "crowded")
-	for _, at := range []int{50, 99} {
-		alone, among := quiet[len(quiet)*at/100], crowded[len(crowded)*at/100]
-		fmt.Printf("%9s%d %9.1f %9.1f: %.1f times\n", "p", at, alone, among, among/alone)
+	for _, percentile := range []int{50, 99} {
+		alone, attacked := quiet[len(quiet)*percentile/100], crowded[len(crowded)*percentile/100]
+		fmt.Printf("%9s%d %9.1f %9.1f: %.1f times\n", "p", percentile, alone, attacked, attacked/alone)
 	}
-	fmt.Printf("the coordinator had at most %.0f MiB\n", peakOf(f.head.Process.Pid))
+	fmt.Printf("the coordinator's peak is %.0f MiB\n", peakMiB(c.leader.Process.Pid))
 	return nil
 }
 
-// crowding is ten clients who do what they can against a coordinator until they are killed. They
-// are a process of their own, which gets what time others leave: elsewhere they have machines of
-// their own.
-func crowding(server, pki string) error {
-	f := &fleet{server: server}
+// runAttackers runs ten hostile clients until the process is killed. They have a low-priority process
+// of their own, because real attackers would not use the coordinator's cores.
+func runAttackers(server, pki string) error {
+	c := &cluster{server: server}
 	var all sync.WaitGroup
 	for i := range 10 {
-		client, err := f.person(pki, fmt.Sprint("bad", i))
+		client, err := c.connectAs(pki, fmt.Sprint("bad", i))
 		if err != nil {
 			return err
 		}
 		for range 10 {
 			all.Go(func() {
 				for {
-					harm(client, i)
+					attack(client, i)
 				}
 			})
 		}
@@ -92,25 +91,25 @@ func crowding(server, pki string) error {
 }
 
 // startSecured starts a coordinator with TLS, and returns the folder of its CA.
-func (f *fleet) startSecured() (pki string, err error) {
-	pki = filepath.Join(f.folder, "pki")
+func (c *cluster) startSecured() (pki string, err error) {
+	pki = filepath.Join(c.folder, "pki")
 	if err := identity.MakeCA(pki, time.Hour); err != nil {
 		return "", err
 	}
-	own, err := identity.Issue(pki, "fleet", []identity.Role{identity.Coordinator, identity.Worker}, nil, time.Hour)
+	own, err := identity.Issue(pki, "cluster", []identity.Role{identity.Coordinator, identity.Worker}, nil, time.Hour)
 	if err != nil {
 		return "", err
 	}
 	if err := os.WriteFile(filepath.Join(pki, "lease.key"), []byte(gossip.NewKey()), 0o600); err != nil {
 		return "", err
 	}
-	f.env = append(f.env, "MILLRACE_SHARE_STORE=true", "MILLRACE_TLS_CERT="+own.Cert, "MILLRACE_TLS_KEY="+own.Key, "MILLRACE_TLS_CA="+own.CA)
-	return pki, f.start("127.0.0.1:0", "127.0.0.1:0")
+	c.env = append(c.env, "MILLRACE_SHARE_STORE=true", "MILLRACE_TLS_CERT="+own.Cert, "MILLRACE_TLS_KEY="+own.Key, "MILLRACE_TLS_CA="+own.CA)
+	return pki, c.start("127.0.0.1:0", "127.0.0.1:0")
 }
 
-// person is a client with a certificate of its own.
-func (f *fleet) person(pki, name string) (*api.Client, error) {
-	connect, err := f.dialer(pki, name)
+// connectAs issues a certificate for a name, and returns a client that uses it.
+func (c *cluster) connectAs(pki, name string) (*api.Client, error) {
+	connect, err := c.dialer(pki, name)
 	if err != nil {
 		return nil, err
 	}
@@ -118,19 +117,19 @@ func (f *fleet) person(pki, name string) (*api.Client, error) {
 }
 
 // dialer issues a client's certificate, and returns a function that opens a connection with it.
-func (f *fleet) dialer(pki, name string) (func() (*api.Client, error), error) {
+func (c *cluster) dialer(pki, name string) (func() (*api.Client, error), error) {
 	files, err := identity.Issue(pki, name, []identity.Role{identity.Client}, nil, time.Hour)
 	if err != nil {
 		return nil, err
 	}
 	tls := api.WithTLS(api.TLSFiles(files))
-	return func() (*api.Client, error) { return api.Dial(f.server, tls) }, nil
+	return func() (*api.Client, error) { return api.Dial(c.server, tls) }, nil
 }
 
-// timesOf are the times of small jobs that run one after the other for a while, in
-// milliseconds, the shortest first.
-func timesOf(client *api.Client, long time.Duration) (times []float64, err error) {
-	for began := time.Now(); time.Since(began) < long; {
+// timeSmallJobs runs small jobs one at a time for a period. It returns their durations in
+// milliseconds, sorted.
+func timeSmallJobs(client *api.Client, period time.Duration) (times []float64, err error) {
+	for began := time.Now(); time.Since(began) < period; {
 		submitted := time.Now()
 		if err := oneJob(context.Background(), client, integers(1, "clock")); err != nil {
 			return nil, err
@@ -141,16 +140,16 @@ func timesOf(client *api.Client, long time.Duration) (times []float64, err error
 	return times, nil
 }
 
-// heavy is the name of a job whose request has 30 MB.
-var heavy = sync.OnceValue(func() string { return strings.Repeat("x", 30<<20) })
+// hugeName is a job name that makes the request 30 MB large.
+var hugeName = sync.OnceValue(func() string { return strings.Repeat("x", 30<<20) })
 
-// harm does one thing against the coordinator. What it answers does not matter.
-func harm(client *api.Client, kind int) {
+// attack makes one hostile call, and ignores the response.
+func attack(client *api.Client, kind int) {
 	ctx := context.Background()
-	spec := integers(1, "unheard")
+	spec := integers(1, "no-such-function")
 	switch kind % 3 {
 	case 0:
-		spec.Name = heavy()
+		spec.Name = hugeName()
 		client.Submit(ctx, spec, "")
 	case 1:
 		client.Submit(ctx, spec, "")

@@ -12,149 +12,149 @@ import (
 	"time"
 )
 
-// What is done to a fleet while it works: tasks of 20 ms, each of which writes a
-// line to a ledger as it begins and as it ends, on three workers of one slot.
+// Each fault hits a job of 20 ms tasks on three workers with one slot each. A task appends a line to a
+// log file when it begins and when it ends.
 const (
 	faultTasks = 2000
-	faultAfter = 600 // tasks have ended
+	faultAfter = 600 // the number of tasks that end before the fault
 )
 
-// fault is something that happens to a fleet.
+// fault is a failure to inject while the job runs.
 type fault struct {
-	name string
-	task string // one more, in the middle, that misbehaves
-	late bool   // batches are cut late, and not one for each task
-	do   func(f *fleet) error
-	undo func(f *fleet) error // once so long has passed
-	anew bool                 // submitted again, under the same key
-	two  bool                 // a second coordinator stands by
+	name        string
+	badTask     string // a bad task to add in the middle of the input, or empty
+	autoBatches bool   // the coordinator chooses the batch size; otherwise each task is a batch
+	do          func(c *cluster) error
+	undo        func(c *cluster) error // runs 15 s after do
+	resubmit    bool                   // the client submits the job again, with the same key
+	standby     bool                   // the cluster has a standby coordinator
 }
 
 var faults = []fault{
 	{name: "nothing"},
-	{name: "the same, cut late", late: true},
-	{name: "kill -9 a worker", do: func(f *fleet) error { return f.kill("w1") }},
-	{name: "SIGTERM a worker", do: func(f *fleet) error { return f.signal("w1", syscall.SIGTERM) }},
+	{name: "the same, automatic batch sizes", autoBatches: true},
+	{name: "kill -9 a worker", do: func(c *cluster) error { return c.kill("w1") }},
+	{name: "SIGTERM a worker", do: func(c *cluster) error { return c.signal("w1", syscall.SIGTERM) }},
 	{
-		name: "SIGSTOP a worker for 15 s", do: func(f *fleet) error { return f.signal("w1", syscall.SIGSTOP) },
-		undo: func(f *fleet) error { return f.signal("w1", syscall.SIGCONT) },
+		name: "SIGSTOP a worker for 15 s", do: func(c *cluster) error { return c.signal("w1", syscall.SIGSTOP) },
+		undo: func(c *cluster) error { return c.signal("w1", syscall.SIGCONT) },
 	},
-	{name: "add a worker", do: func(f *fleet) error { return f.add("w4") }},
-	{name: "kill -9 the coordinator, start it again", do: func(f *fleet) error {
-		if err := f.behead(); err != nil {
+	{name: "add a worker", do: func(c *cluster) error { return c.addWorker("w4") }},
+	{name: "kill -9 the coordinator, start it again", do: func(c *cluster) error {
+		if err := c.killLeader(); err != nil {
 			return err
 		}
-		return f.start(f.server, f.gossip)
+		return c.start(c.server, c.gossip)
 	}},
-	{name: "kill -9 the client, run it again", anew: true, do: func(f *fleet) error { return f.waiting.Process.Kill() }},
-	{name: "one task that kills its process", task: "task kills"},
-	{name: "the same, cut late", task: "task kills", late: true},
-	{name: "one task that hangs", task: "task hangs"},
-	{name: "the same, cut late", task: "task hangs", late: true},
+	{name: "kill -9 the client, run it again", resubmit: true, do: func(c *cluster) error { return c.waiting.Process.Kill() }},
+	{name: "one task that kills its process", badTask: "task kills"},
+	{name: "the same, automatic batch sizes", badTask: "task kills", autoBatches: true},
+	{name: "one task that hangs", badTask: "task hangs"},
+	{name: "the same, automatic batch sizes", badTask: "task hangs", autoBatches: true},
 }
 
-var failover = fault{name: "kill -9 the leader, another takes over", two: true, do: (*fleet).behead}
+var failover = fault{name: "kill -9 the leader, another takes over", standby: true, do: (*cluster).killLeader}
 
-func (f *fleet) behead() error {
-	err := f.head.Process.Kill()
-	f.head.Wait() // it was killed, and says so
+func (c *cluster) killLeader() error {
+	err := c.leader.Process.Kill()
+	c.leader.Wait() // the error only reports the kill
 	return err
 }
 
-func (f *fleet) kill(name string) error { return f.worker(name).Process.Kill() }
+func (c *cluster) kill(name string) error { return c.worker(name).Process.Kill() }
 
-func (f *fleet) signal(name string, signal syscall.Signal) error {
-	return f.worker(name).Process.Signal(signal)
+func (c *cluster) signal(name string, signal syscall.Signal) error {
+	return c.worker(name).Process.Signal(signal)
 }
 
-func (f *fleet) worker(name string) *exec.Cmd {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.workers[name]
+func (c *cluster) worker(name string) *exec.Cmd {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.workers[name]
 }
 
-func (b *bench) faults() error   { return b.sufferAll(faults...) }
-func (b *bench) failover() error { return b.sufferAll(failover) }
+func (b *bench) faults() error   { return b.runFaults(faults...) }
+func (b *bench) failover() error { return b.runFaults(failover) }
 
-// sufferAll prints a line for each fault.
-func (b *bench) sufferAll(faults ...fault) error {
+// runFaults runs the job once for each fault, and prints a line for each.
+func (b *bench) runFaults(faults ...fault) error {
 	fmt.Printf("%d tasks of 20 ms, three workers with --slots 1\n", faultTasks)
-	fmt.Printf("%-40s %8s %7s %10s %7s %7s\n", "", "seconds", "whole", "ran twice", "gap s", "status")
-	calm := map[bool]time.Duration{} // what tasks take without a fault, cut late or not
+	fmt.Printf("%-40s %8s %8s %10s %7s %7s\n", "", "seconds", "complete", "ran twice", "gap s", "status")
+	faultless := map[bool]time.Duration{} // the duration without a fault, by autoBatches
 	for _, fault := range faults {
-		h, err := b.suffer(fault)
+		h, err := b.runFault(fault)
 		if err != nil {
 			return fmt.Errorf("%s: %w", fault.name, err)
 		}
-		if fault.do == nil && fault.task == "" {
-			calm[fault.late] = h.took
+		if fault.do == nil && fault.badTask == "" {
+			faultless[fault.autoBatches] = h.took
 		}
-		if fault.task != "" {
-			fmt.Printf("  it began %d times; the others took %.2f times as long as without it\n", h.odd, h.took.Seconds()/calm[fault.late].Seconds())
+		if fault.badTask != "" {
+			fmt.Printf("  the bad task began %d times; the other tasks took %.2f times as long as without it\n", h.badStarts, h.took.Seconds()/faultless[fault.autoBatches].Seconds())
 		}
 	}
 	return nil
 }
 
-// suffer runs the tasks once.
-func (b *bench) suffer(fault fault) (h history, _ error) {
-	ledger := filepath.Join(b.folder, "ledger")
-	if err := os.RemoveAll(ledger); err != nil {
+// runFault runs the job with one fault.
+func (b *bench) runFault(fault fault) (h history, _ error) {
+	taskLog := filepath.Join(b.folder, "tasks.log")
+	if err := os.RemoveAll(taskLog); err != nil {
 		return h, err
 	}
-	f, err := b.newFleet("BENCH_LEDGER=" + ledger)
+	c, err := b.startCluster("BENCH_TASK_LOG=" + taskLog)
 	if err != nil {
 		return h, err
 	}
-	defer f.stop()
+	defer c.stop()
 	for _, name := range []string{"w1", "w2", "w3"} {
-		if err := f.supervise(name, fault.task != ""); err != nil {
+		if err := c.supervise(name, fault.badTask != ""); err != nil {
 			return h, err
 		}
 	}
-	if fault.two {
-		if err := f.standBy(); err != nil {
+	if fault.standby {
+		if err := c.startStandby(); err != nil {
 			return h, err
 		}
 	}
-	tasks := filepath.Join(f.folder, "tasks.txt")
-	if err := writeTasks(tasks, fault.task); err != nil {
+	tasks := filepath.Join(c.folder, "tasks.txt")
+	if err := writeTasks(tasks, fault.badTask); err != nil {
 		return h, err
 	}
 	args := []string{"submit", "--quiet", "--wait", "--key", "faults", "--function", "task", "--max-bad", "1", tasks}
-	if !fault.late {
+	if !fault.autoBatches {
 		args = append(args, "--batch-records", "1")
 	}
 	start := time.Now()
-	f.waiting = f.client(args...)
-	answer, err := begin(f.waiting)
+	c.waiting = c.client(args...)
+	result, err := startCommand(c.waiting)
 	if err != nil {
 		return h, err
 	}
-	if err := f.strike(fault, ledger); err != nil {
+	if err := c.inject(fault, taskLog); err != nil {
 		return h, err
 	}
-	if fault.anew {
-		<-answer
-		f.waiting = f.client(args...)
-		if answer, err = begin(f.waiting); err != nil {
+	if fault.resubmit {
+		<-result
+		c.waiting = c.client(args...)
+		if result, err = startCommand(c.waiting); err != nil {
 			return h, err
 		}
 	}
-	got := <-answer
-	return f.judge(fault, got, ledger, tasks, time.Since(start))
+	got := <-result
+	return c.reportFault(fault, got, taskLog, tasks, time.Since(start))
 }
 
-// supervise starts a worker; one that dies is started again when it should be,
-// as an operator's supervisor would.
-func (f *fleet) supervise(name string, again bool) error {
-	if err := f.add(name); err != nil || !again {
+// supervise starts a worker. If restart is true, it restarts the worker whenever it dies, as systemd
+// would.
+func (c *cluster) supervise(name string, restart bool) error {
+	if err := c.addWorker(name); err != nil || !restart {
 		return err
 	}
-	f.supervisors.Go(func() {
+	c.supervisors.Go(func() {
 		for {
-			f.worker(name).Wait()
-			if f.stopped.Load() || f.add(name) != nil {
+			c.worker(name).Wait()
+			if c.stopped.Load() || c.addWorker(name) != nil {
 				return
 			}
 		}
@@ -162,108 +162,108 @@ func (f *fleet) supervise(name string, again bool) error {
 	return nil
 }
 
-func writeTasks(path, odd string) error {
+func writeTasks(path, badTask string) error {
 	return writeFile(path, func(w *bufio.Writer) {
 		for i := range faultTasks {
 			fmt.Fprintf(w, "task %04d\n", i)
-			if odd != "" && i == faultTasks/2 {
-				fmt.Fprintln(w, odd)
+			if badTask != "" && i == faultTasks/2 {
+				fmt.Fprintln(w, badTask)
 			}
 		}
 	})
 }
 
-// answer is what a client's command left.
-type answer struct {
+// commandResult is the output and the exit status of a client's command.
+type commandResult struct {
 	stdout, stderr string
 	status         int
 }
 
-// begin starts a command, whose answer comes when it has ended.
-func begin(cmd *exec.Cmd) (<-chan answer, error) {
+// startCommand starts a command. The channel gets its result when it exits.
+func startCommand(cmd *exec.Cmd) (<-chan commandResult, error) {
 	var stdout, stderr strings.Builder
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
-	ended := make(chan answer, 1)
+	ended := make(chan commandResult, 1)
 	go func() {
-		cmd.Wait() // its status is looked at
-		ended <- answer{stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()}
+		cmd.Wait() // ProcessState has the exit status
+		ended <- commandResult{stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()}
 	}()
 	return ended, nil
 }
 
-// strike has the fault happen once enough tasks have ended.
-func (f *fleet) strike(fault fault, ledger string) error {
+// inject waits until faultAfter tasks have ended, and then causes the fault.
+func (c *cluster) inject(fault fault, taskLog string) error {
 	for tick := time.Tick(10 * time.Millisecond); ; <-tick {
-		if len(readLedger(ledger).ended) >= faultAfter {
+		if len(readTaskLog(taskLog).ended) >= faultAfter {
 			break
 		}
 	}
 	if fault.do != nil {
-		if err := fault.do(f); err != nil {
+		if err := fault.do(c); err != nil {
 			return err
 		}
 	}
 	if fault.undo != nil {
-		time.AfterFunc(15*time.Second, func() { fault.undo(f) })
+		time.AfterFunc(15*time.Second, func() { fault.undo(c) })
 	}
 	return nil
 }
 
-// judge compares a result and the ledger with what should be there, and prints
-// what it finds. A task that misbehaves must be missing, and named.
-func (f *fleet) judge(fault fault, got answer, ledger, tasks string, took time.Duration) (h history, _ error) {
+// reportFault checks the job's result and the task log, and prints the fault's line. A bad task must
+// be missing from the result, and named on standard error.
+func (c *cluster) reportFault(fault fault, got commandResult, taskLog, tasks string, took time.Duration) (h history, _ error) {
 	text, err := os.ReadFile(tasks)
 	if err != nil {
 		return h, err
 	}
-	want, whole := string(text), "NO"
-	if fault.task != "" {
-		want = strings.Replace(want, fault.task+"\n", "", 1)
+	want, complete := string(text), "NO"
+	if fault.badTask != "" {
+		want = strings.Replace(want, fault.badTask+"\n", "", 1)
 	}
-	if got.stdout == want && strings.Contains(got.stderr, fault.task) {
-		whole = "yes"
+	if got.stdout == want && strings.Contains(got.stderr, fault.badTask) {
+		complete = "yes"
 	}
-	h = readLedger(ledger)
+	h = readTaskLog(taskLog)
 	twice := 0
 	for _, n := range h.began {
 		twice += n - 1
 	}
-	fmt.Printf("%-40s %8.1f %7s %10d %7.2f %7d\n", fault.name, took.Seconds(), whole, twice, h.gap.Seconds(), got.status)
+	fmt.Printf("%-40s %8.1f %8s %10d %7.2f %7d\n", fault.name, took.Seconds(), complete, twice, h.gap.Seconds(), got.status)
 	if got.status != 0 {
-		fmt.Printf("  says: %s\n", strings.ReplaceAll(strings.TrimSpace(got.stderr), "\n", "\n        "))
+		fmt.Printf("  errors: %s\n", strings.ReplaceAll(strings.TrimSpace(got.stderr), "\n", "\n        "))
 	}
 	return h, nil
 }
 
-// history is what a ledger tells of the tasks that behave, by the last word of each.
+// history summarizes the task log.
 type history struct {
-	began, ended map[string]int // how often
-	odd          int            // how often others began
-	gap          time.Duration  // the longest in which none began
-	took         time.Duration  // from when the first one began until the last one ended
+	began, ended map[string]int // the number of times, by task; without bad tasks
+	badStarts    int            // the number of times that a bad task began
+	gap          time.Duration  // the longest time between the starts of two tasks
+	took         time.Duration  // from the first start to the last end
 }
 
-func readLedger(path string) history {
+func readTaskLog(path string) history {
 	h := history{began: map[string]int{}, ended: map[string]int{}}
 	text, err := os.ReadFile(path)
 	if err != nil {
-		return h // none has begun
+		return h // no task has begun
 	}
 	var times []int64
 	last := int64(0)
 	for line := range strings.Lines(string(text)) {
-		var what, task string
+		var event, task string
 		var at int64
-		if n, _ := fmt.Sscanf(line, "%s %d task %s", &what, &at, &task); n != 3 {
-			continue // being written
+		if n, _ := fmt.Sscanf(line, "%s %d task %s", &event, &at, &task); n != 3 {
+			continue // the line is incomplete
 		}
 		switch {
 		case task == "kills" || task == "hangs":
-			h.odd++
-		case what == "begin":
+			h.badStarts++
+		case event == "begin":
 			h.began[task]++
 			times = append(times, at)
 		default:

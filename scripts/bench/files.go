@@ -15,29 +15,29 @@ const (
 	filesPerFolder = 1_000
 )
 
-// files runs a query over many empty files on a fleet, and measures the coordinator's peak memory.
+// files runs a query over many empty files on a cluster, and measures the coordinator's peak memory.
 func (b *bench) files() error {
 	folders := max(int(b.size*manyFiles/filesPerFolder), 1)
 	input, err := b.emptyFiles(folders)
 	if err != nil {
 		return err
 	}
-	f, err := b.newFleet()
+	c, err := b.startCluster()
 	if err != nil {
 		return err
 	}
-	defer f.stop()
-	if err := f.add("w1"); err != nil {
+	defer c.stop()
+	if err := c.addWorker("w1"); err != nil {
 		return err
 	}
-	idle, start := peakOf(f.head.Process.Pid), time.Now()
-	cmd := f.client("submit", "--wait", "--quiet", "--output-format", "csv", "--sql", "SELECT count(*) AS n FROM input", input)
+	idle, start := peakMiB(c.leader.Process.Pid), time.Now()
+	cmd := c.client("submit", "--wait", "--quiet", "--output-format", "csv", "--sql", "SELECT count(*) AS n FROM input", input)
 	out, err := cmd.CombinedOutput()
 	if want := fmt.Sprintf("n\n%d\n", folders); err != nil || !strings.HasSuffix(string(out), want) {
 		return fmt.Errorf("the answer is %q, not %q (error: %v)", out, want, err)
 	}
 	fmt.Printf("%d files in %.0f s; the coordinator's peak is %.0f MiB (%.0f MiB before the job)\n",
-		folders*filesPerFolder, time.Since(start).Seconds(), peakOf(f.head.Process.Pid), idle)
+		folders*filesPerFolder, time.Since(start).Seconds(), peakMiB(c.leader.Process.Pid), idle)
 	return nil
 }
 

@@ -11,40 +11,41 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// idleJobs have one batch each, and run one after the other.
+// idleJobs is the number of jobs. Each has one batch, and they run one at a time.
 const idleJobs = 200
 
 func (b *bench) idle() error {
-	for _, way := range []struct {
+	for _, setup := range []struct {
 		name  string
-		fleet func() (*fleet, error)
-	}{{"without a log", b.newForgetful}, {"with a log", func() (*fleet, error) { return b.newFleet() }}} {
-		waits, err := waitsOf(way.fleet())
+		start func() (*cluster, error)
+	}{{"without a log", b.startWithoutLog}, {"with a log", func() (*cluster, error) { return b.startCluster() }}} {
+		waits, err := measureWaits(setup.start())
 		if err != nil {
 			return err
 		}
-		fmt.Printf("%-15s p50 %.2f ms\n", way.name, middle(idleJobs, func(i int) float64 { return waits[i].Seconds() * 1e3 }))
+		fmt.Printf("%-15s p50 %.2f ms\n", setup.name, medianOf(idleJobs, func(i int) float64 { return waits[i].Seconds() * 1e3 }))
 	}
 	return nil
 }
 
-// waitsOf tells how long jobs wait with a fleet of one worker, which ends with that.
-func waitsOf(f *fleet, err error) (waits []time.Duration, _ error) {
+// measureWaits adds a worker to a cluster, and returns each job's time from its submission until its
+// batch runs. It then stops the cluster.
+func measureWaits(c *cluster, err error) (waits []time.Duration, _ error) {
 	if err != nil {
 		return nil, err
 	}
-	defer f.stop()
-	if err := f.add("w"); err != nil {
+	defer c.stop()
+	if err := c.addWorker("w"); err != nil {
 		return nil, err
 	}
-	client, err := api.Dial(f.server)
+	client, err := api.Dial(c.server)
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
 	for range idleJobs {
 		submitted := time.Now()
-		ran, err := runsAt(client)
+		ran, err := runClockJob(client)
 		if err != nil {
 			return nil, err
 		}
@@ -53,8 +54,8 @@ func waitsOf(f *fleet, err error) (waits []time.Duration, _ error) {
 	return waits, nil
 }
 
-// runsAt submits a job, and tells when its batch ran.
-func runsAt(client *api.Client) (at time.Time, err error) {
+// runClockJob submits a job, and returns the time at which its batch ran.
+func runClockJob(client *api.Client) (at time.Time, err error) {
 	ctx := context.Background()
 	job, err := client.Submit(ctx, integers(1, "clock"), "")
 	if err != nil {

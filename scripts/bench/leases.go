@@ -14,89 +14,88 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Leases are counted for leaseTime, once they have run for leaseWarm.
+// Each round warms up for leaseWarm, and then counts leases for leaseTime.
 const (
 	leaseWarm = 2 * time.Second
 	leaseTime = 3 * time.Second
-	// emptyBatches is more than are leased meanwhile.
+	// emptyBatches is large enough that the job outlasts the round.
 	emptyBatches = 10_000_000
 )
 
-// price is what leases cost in a round.
-type price struct {
-	rate float64 // leases a second
-	time float64 // of processors, in microseconds a lease, by all that take part
+// leaseCost is the result of one round.
+type leaseCost struct {
+	rate float64 // leases per second
+	time float64 // CPU microseconds per lease, summed over all processes
 }
 
-// leases measures three ways in turn, round after round, and compares each with the
-// one before. On a quiet machine rates and processor times give the same ratios; where
-// others work, too, the times say more.
+// leases measures three setups in turns, and compares each with the previous one. On a quiet machine,
+// the rates and the CPU times give the same ratios. On a busy one, trust the CPU times.
 func (b *bench) leases() error {
-	ways := []struct {
+	setups := []struct {
 		name  string
-		fleet func() (*fleet, error)
+		start func() (*cluster, error)
 	}{
-		{"bare streams", b.newStreams},
-		{"without a log", func() (*fleet, error) { return busy(b.newForgetful()) }},
-		{"with a log", func() (*fleet, error) { return busy(b.newFleet()) }},
+		{"bare streams", b.startBareStreams},
+		{"without a log", func() (*cluster, error) { return startEmptyBatches(b.startWithoutLog()) }},
+		{"with a log", func() (*cluster, error) { return startEmptyBatches(b.startCluster()) }},
 	}
-	os.Setenv("GOGC", "400") // for all processes, as this one has no ballast
+	os.Setenv("GOGC", "400") // the same for every process, because this one has no ballast
 	debug.SetGCPercent(400)
-	rounds := make([][]price, len(ways))
+	rounds := make([][]leaseCost, len(setups))
 	for range b.runs {
-		for i, way := range ways {
-			p, err := priceOf(way.fleet())
+		for i, setup := range setups {
+			p, err := measureLeases(setup.start())
 			if err != nil {
-				return fmt.Errorf("%s: %w", way.name, err)
+				return fmt.Errorf("%s: %w", setup.name, err)
 			}
 			rounds[i] = append(rounds[i], p)
 		}
 	}
 	fmt.Printf("%-15s %9s %6s %15s %9s\n", "", "leases/s", "µs", "ratio of rates", "of times")
-	for i, way := range ways {
-		us, before := rounds[i], rounds[max(i-1, 0)]
-		fmt.Printf("%-15s %9.0f %6.1f %15.2f %9.2f\n", way.name,
-			middle(b.runs, func(r int) float64 { return us[r].rate }),
-			middle(b.runs, func(r int) float64 { return us[r].time }),
-			middle(b.runs, func(r int) float64 { return us[r].rate / before[r].rate }),
-			middle(b.runs, func(r int) float64 { return before[r].time / us[r].time }))
+	for i, setup := range setups {
+		costs, before := rounds[i], rounds[max(i-1, 0)]
+		fmt.Printf("%-15s %9.0f %6.1f %15.2f %9.2f\n", setup.name,
+			medianOf(b.runs, func(r int) float64 { return costs[r].rate }),
+			medianOf(b.runs, func(r int) float64 { return costs[r].time }),
+			medianOf(b.runs, func(r int) float64 { return costs[r].rate / before[r].rate }),
+			medianOf(b.runs, func(r int) float64 { return before[r].time / costs[r].time }))
 	}
 	return nil
 }
 
-// middle is the median of n figures.
-func middle(n int, figure func(i int) float64) float64 {
+// medianOf returns the median of n values.
+func medianOf(n int, value func(i int) float64) float64 {
 	all := make([]float64, n)
 	for i := range all {
-		all[i] = figure(i)
+		all[i] = value(i)
 	}
 	slices.Sort(all)
 	return all[n/2]
 }
 
-// priceOf measures a fleet that is busy, and ends with that.
-func priceOf(f *fleet, err error) (p price, _ error) {
+// measureLeases measures a cluster that is running a job, and then stops it.
+func measureLeases(c *cluster, err error) (p leaseCost, _ error) {
 	if err != nil {
 		return p, err
 	}
-	defer f.stop()
+	defer c.stop()
 	time.Sleep(leaseWarm)
 	began := time.Now()
-	leases, ticks, err1 := f.spent()
+	leases, ticks, err1 := c.usage()
 	time.Sleep(leaseTime)
-	more, later, err2 := f.spent()
-	leased := float64(more - leases)
-	return price{leased / time.Since(began).Seconds(), float64(later-ticks) / ticksPerSecond * 1e6 / leased}, errors.Join(err1, err2)
+	leasesAfter, ticksAfter, err2 := c.usage()
+	leased := float64(leasesAfter - leases)
+	return leaseCost{leased / time.Since(began).Seconds(), float64(ticksAfter-ticks) / ticksPerSecond * 1e6 / leased}, errors.Join(err1, err2)
 }
 
-// spent is how many leases have ended, and the processor time of the coordinator and
-// the workers.
-func (f *fleet) spent() (leases int64, ticks int, err error) {
+// usage returns the number of finished leases, and the total CPU time of the coordinator and the
+// workers.
+func (c *cluster) usage() (leases int64, ticks int, err error) {
 	processes := []int{os.Getpid()}
-	if f.head != nil {
-		processes[0] = f.head.Process.Pid
+	if c.leader != nil {
+		processes[0] = c.leader.Process.Pid
 	}
-	for _, cmd := range f.workers {
+	for _, cmd := range c.workers {
 		processes = append(processes, cmd.Process.Pid)
 	}
 	for _, pid := range processes {
@@ -106,36 +105,36 @@ func (f *fleet) spent() (leases int64, ticks int, err error) {
 		}
 		ticks += n
 	}
-	leases, err = f.leased()
+	leases, err = c.leased()
 	return leases, ticks, err
 }
 
-// busy gives a fleet three workers and a job of empty batches.
-func busy(f *fleet, err error) (*fleet, error) {
+// startEmptyBatches adds three workers to a cluster, and submits a job of empty batches.
+func startEmptyBatches(c *cluster, err error) (*cluster, error) {
 	if err != nil {
-		return f, err
+		return c, err
 	}
 	for i := range 3 {
-		if err := f.add("w" + strconv.Itoa(i)); err != nil {
-			return f, err
+		if err := c.addWorker("w" + strconv.Itoa(i)); err != nil {
+			return c, err
 		}
 	}
-	client, err := api.Dial(f.server)
+	client, err := api.Dial(c.server)
 	if err != nil {
-		return f, err
+		return c, err
 	}
 	job, err := client.Submit(context.Background(), integers(emptyBatches, "nothing"), "")
-	f.leased = func() (int64, error) {
+	c.leased = func() (int64, error) {
 		now, err := client.Get(context.Background(), job.GetId())
 		if now.GetState() != pb.JobState_JOB_STATE_RUNNING {
 			err = errors.Join(err, fmt.Errorf("the job is %s: %s", now.GetState(), now.GetFailure().GetMessage()))
 		}
 		return now.GetStats().GetBatchesDone(), err
 	}
-	return f, err
+	return c, err
 }
 
-// integers is a job of n batches with one each.
+// integers returns a job of n batches that hold one integer each.
 func integers(n int64, function string) *pb.JobSpec {
 	return &pb.JobSpec{
 		Source: &pb.Source{Range: &pb.IntegerRange{To: n}},

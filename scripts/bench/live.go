@@ -19,31 +19,31 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// flow is a load on a topic, and what is made of it.
+// flow is a load on a Kafka topic, and the query that processes it.
 type flow struct {
 	name    string
-	rate    int // messages a second
-	bytes   int // of each
+	rate    int // messages per second
+	bytes   int // the size of each message
 	latency string
 	query   string
-	window  time.Duration // whose end results are measured from; 0 for messages themselves
+	window  time.Duration // latency counts from the window's end; if 0, from the message's time
 }
 
-const counted = "SELECT time_bucket(INTERVAL '2 s', make_timestamp(sent * 1000)) AS t, key, count(*) AS n, max(sent) AS sent FROM input GROUP BY t, key"
+const countPerWindow = "SELECT time_bucket(INTERVAL '2 s', make_timestamp(sent * 1000)) AS t, key, count(*) AS n, max(sent) AS sent FROM input GROUP BY t, key"
 
 var flows = []flow{
 	{"rows, 10,000/s of 1.2 KB", 10_000, 1200, "30ms", "SELECT id, sent FROM input WHERE id % 10 = 0", 0},
-	{"count, 10,000/s of 1.2 KB", 10_000, 1200, "100ms", counted, 2 * time.Second},
-	{"count, 100,000/s of 100 B", 100_000, 100, "100ms", counted, 2 * time.Second},
+	{"count, 10,000/s of 1.2 KB", 10_000, 1200, "100ms", countPerWindow, 2 * time.Second},
+	{"count, 100,000/s of 100 B", 100_000, 100, "100ms", countPerWindow, 2 * time.Second},
 }
 
-// measureFor is how long a flow is measured, behind settleFor.
+// A flow warms up for settleFor, and is then measured for measureFor.
 const (
 	settleFor  = 4 * time.Second
 	measureFor = 10 * time.Second
 )
 
-// live measures how old results are of messages that come through Kafka.
+// live measures the latency from producing a Kafka message to reading its result.
 func (b *bench) live() error {
 	broker, err := testservers.Kafka()
 	if err != nil {
@@ -52,25 +52,25 @@ func (b *bench) live() error {
 	defer broker.Close()
 	fmt.Printf("%-36s %8s %8s %8s %8s %9s\n", "", "ceiling", "p50 ms", "p99 ms", "cores", "peak MiB")
 	for i, f := range flows {
-		if err := b.flow(broker.Address, f, fmt.Sprint(i), b.begin); err != nil {
+		if err := b.measureFlow(broker.Address, f, fmt.Sprint(i), b.startStream); err != nil {
 			return fmt.Errorf("%s: %w", f.name, err)
 		}
-		by := f
+		plain := f
 		for _, once := range []bool{true, false} {
-			by.name, by.latency = "  by hand, without any promise", ""
+			plain.name, plain.latency = "  plain Go, without guarantees", ""
 			if once {
-				by.name = "  by hand, in transactions"
+				plain.name = "  plain Go, in transactions"
 			}
-			if err := b.flow(broker.Address, by, fmt.Sprint(i, "-by-hand-", once), b.byHand(once)); err != nil {
-				return fmt.Errorf("%s, by hand: %w", f.name, err)
+			if err := b.measureFlow(broker.Address, plain, fmt.Sprint(i, "-plain-", once), b.baselineStream(once)); err != nil {
+				return fmt.Errorf("%s, plain Go: %w", f.name, err)
 			}
 		}
 	}
 	return b.backlog(broker.Address)
 }
 
-// topic makes one.
-func topic(broker, name string) error {
+// createTopic creates a topic with four partitions.
+func createTopic(broker, name string) error {
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker))
 	if err != nil {
 		return err
@@ -80,9 +80,9 @@ func topic(broker, name string) error {
 	return err
 }
 
-// begin starts a job that reads one topic and writes another.
-func (b *bench) begin(broker string, f flow, in, out string) (*exec.Cmd, error) {
-	if err := topic(broker, out); err != nil {
+// startStream starts a Millrace job that reads the topic in and writes the topic out.
+func (b *bench) startStream(broker string, f flow, in, out string) (*exec.Cmd, error) {
+	if err := createTopic(broker, out); err != nil {
 		return nil, err
 	}
 	job := map[string]any{
@@ -103,11 +103,11 @@ func (b *bench) begin(broker string, f flow, in, out string) (*exec.Cmd, error) 
 	return cmd, cmd.Start()
 }
 
-// byHand starts a program that does the same with a consumer and a map; in transactions, if its
-// results are to be there once.
-func (b *bench) byHand(once bool) func(broker string, f flow, in, out string) (*exec.Cmd, error) {
+// baselineStream returns a function like startStream that starts a plain Go consumer instead. If once
+// is true, the consumer writes its results exactly once, in transactions.
+func (b *bench) baselineStream(once bool) func(broker string, f flow, in, out string) (*exec.Cmd, error) {
 	return func(broker string, f flow, in, out string) (*exec.Cmd, error) {
-		if err := topic(broker, out); err != nil {
+		if err := createTopic(broker, out); err != nil {
 			return nil, err
 		}
 		cmd := exec.Command(b.program("baseline"), "live", fmt.Sprint(broker, " ", in, " ", out, " ", f.window, " ", once))
@@ -116,13 +116,13 @@ func (b *bench) byHand(once bool) func(broker string, f flow, in, out string) (*
 	}
 }
 
-// message is one of a load, made as long as is wanted.
+// message returns a JSON message, padded to the given size.
 func message(id, bytes int, at time.Time) []byte {
 	m := fmt.Appendf(nil, `{"id":%d,"sent":%d,"key":"k%d","pad":"`, id, at.UnixMilli(), id%1000)
 	return append(append(m, strings.Repeat("x", max(bytes-len(m)-2, 0))...), '"', '}')
 }
 
-// produce sends a load until ctx ends, or n messages as fast as it can.
+// produce sends n messages as fast as it can. If n is 0, it sends at the flow's rate until ctx ends.
 func produce(ctx context.Context, broker, to string, f flow, n int) error {
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic(to), kgo.ProducerLinger(time.Millisecond), kgo.MaxBufferedRecords(100_000),
 		kgo.MetadataMinAge(100*time.Millisecond)) // the topic is new
@@ -145,10 +145,10 @@ func produce(ctx context.Context, broker, to string, f flow, n int) error {
 	return client.Flush(context.WithoutCancel(ctx))
 }
 
-// flow measures one.
-func (b *bench) flow(broker string, f flow, name string, begin func(broker string, f flow, in, out string) (*exec.Cmd, error)) error {
+// measureFlow prints the latency, CPU use and memory of the process that begin starts.
+func (b *bench) measureFlow(broker string, f flow, name string, begin func(broker string, f flow, in, out string) (*exec.Cmd, error)) error {
 	in, out := "in-"+name, "out-"+name
-	if err := topic(broker, in); err != nil {
+	if err := createTopic(broker, in); err != nil {
 		return err
 	}
 	ctx, stop := context.WithCancel(context.Background())
@@ -167,7 +167,7 @@ func (b *bench) flow(broker string, f flow, name string, begin func(broker strin
 		return err
 	}
 	defer reader.Close()
-	var ages []float64
+	var latencies []float64
 	began := time.Now()
 	var before float64
 	for time.Since(began) < settleFor+measureFor {
@@ -176,7 +176,7 @@ func (b *bench) flow(broker string, f flow, name string, begin func(broker strin
 		cancel()
 		now := time.Now()
 		if now.Sub(began) < settleFor {
-			before = cpuOf(job.Process.Pid)
+			before = cpuSeconds(job.Process.Pid)
 			continue
 		}
 		fetches.EachRecord(func(r *kgo.Record) {
@@ -192,30 +192,30 @@ func (b *bench) flow(broker string, f flow, name string, begin func(broker strin
 				start, _ := time.Parse("2006-01-02 15:04:05", row.T)
 				from = start.Add(f.window)
 			}
-			ages = append(ages, float64(now.Sub(from).Microseconds())/1000)
+			latencies = append(latencies, float64(now.Sub(from).Microseconds())/1000)
 		})
 	}
-	cores := (cpuOf(job.Process.Pid) - before) / measureFor.Seconds()
-	memory := peakOf(job.Process.Pid)
+	cores := (cpuSeconds(job.Process.Pid) - before) / measureFor.Seconds()
+	memory := peakMiB(job.Process.Pid)
 	stop()
 	if err := <-producing; err != nil {
 		return err
 	}
 	job.Process.Signal(syscall.SIGINT)
 	job.Wait()
-	if len(ages) == 0 {
-		return fmt.Errorf("no result came")
+	if len(latencies) == 0 {
+		return fmt.Errorf("no result arrived")
 	}
-	slices.Sort(ages)
-	fmt.Printf("%-36s %8s %8.0f %8.0f %8.2f %9.0f\n", f.name, f.latency, ages[len(ages)/2], ages[len(ages)*99/100], cores, memory)
+	slices.Sort(latencies)
+	fmt.Printf("%-36s %8s %8.0f %8.0f %8.2f %9.0f\n", f.name, f.latency, latencies[len(latencies)/2], latencies[len(latencies)*99/100], cores, memory)
 	return nil
 }
 
-// backlog measures how long it takes to process what has waited.
+// backlog measures how long a new job takes to catch up with 300,000 waiting messages.
 func (b *bench) backlog(broker string) error {
 	f := flows[1]
 	const waiting = 300_000
-	if err := topic(broker, "backlog"); err != nil {
+	if err := createTopic(broker, "backlog"); err != nil {
 		return err
 	}
 	if err := produce(context.Background(), broker, "backlog", f, waiting); err != nil {
@@ -223,7 +223,7 @@ func (b *bench) backlog(broker string) error {
 	}
 	f.query = "SELECT count(*) AS n FROM input"
 	began := time.Now()
-	job, err := b.begin(broker, f, "backlog", "drained")
+	job, err := b.startStream(broker, f, "backlog", "drained")
 	if err != nil {
 		return err
 	}
@@ -252,27 +252,20 @@ func (b *bench) backlog(broker string) error {
 			}
 		})
 	}
-	fmt.Printf("%-36s first result after %.1f s, all after %.1f s, peak %.0f MiB\n", "300,000 waiting, 1.2 KB", first.Seconds(), time.Since(began).Seconds(), peakOf(job.Process.Pid))
+	fmt.Printf("%-36s first result after %.1f s, all after %.1f s, peak %.0f MiB\n", "300,000 waiting, 1.2 KB", first.Seconds(), time.Since(began).Seconds(), peakMiB(job.Process.Pid))
 	job.Process.Signal(syscall.SIGINT)
 	job.Wait()
 	return nil
 }
 
-// cpuOf is how many seconds of CPU a process has used.
-func cpuOf(pid int) float64 {
-	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	_, rest, _ := strings.Cut(string(text), ") ")
-	fields := strings.Fields(rest)
-	if len(fields) < 13 {
-		return 0
-	}
-	user, _ := strconv.ParseFloat(fields[11], 64)
-	system, _ := strconv.ParseFloat(fields[12], 64)
-	return (user + system) / 100
+// cpuSeconds returns the CPU time that a process has used, or 0 if it can't be read.
+func cpuSeconds(pid int) float64 {
+	ticks, _ := processorTicks(pid)
+	return float64(ticks) / ticksPerSecond
 }
 
-// peakOf is the most memory that a process had, in MiB.
-func peakOf(pid int) float64 {
+// peakMiB returns a process's peak resident memory, or 0 if it can't be read.
+func peakMiB(pid int) float64 {
 	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	for line := range strings.Lines(string(text)) {
 		if value, ok := strings.CutPrefix(line, "VmHWM:"); ok {

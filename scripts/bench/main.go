@@ -9,7 +9,7 @@
 //	go run ./scripts/bench -millrace ./millrace csv1   a binary that is already built
 //	go run ./scripts/bench -list                       all names
 //
-// Other names measure fleets and their behaviour under faults. This measures how long a large
+// Other names measure clusters and their behaviour under faults. This measures how long a large
 // ledger takes to restore:
 //
 //	go test ./coordinator/ledger/state -run - -bench Restore
@@ -54,12 +54,12 @@ func main() {
 	}
 	profile := flag.String("cpuprofile", "", "write a processor profile of this process to a `file`")
 	list := flag.Bool("list", false, "list the benchmarks")
-	harm := flag.String("harm", "", "act as hostile clients of this `server` (used by crowd)")
+	attacked := flag.String("attack", "", "act as hostile clients of this `server` (used by crowd)")
 	flag.Parse()
 	var err error
 	switch {
-	case *harm != "":
-		err = crowding(*harm, b.folder)
+	case *attacked != "":
+		err = runAttackers(*attacked, b.folder)
 	case *list:
 		printNames()
 	case b.runs < 1 || b.size <= 0:

@@ -21,13 +21,13 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// The full size of scale.
+// The sizes of the benchmark scale, before -size scales them.
 const (
 	scaleWorkers   = 1_000
 	jobsPerWorker  = 10
 	batchesPerJob  = 100
 	slotsPerWorker = 4
-	callsAtOnce    = 64 // of the client
+	callsAtOnce    = 64 // the client's concurrent calls
 )
 
 // scale prints the processor time per batch at two sizes. It is the time of this whole process,
@@ -67,29 +67,29 @@ func (s *simulation) run(b *bench) error {
 		return err
 	}
 	defer objects.Close()
-	boss, err := coordinator.New(coordinator.Config{
+	coord, err := coordinator.New(coordinator.Config{
 		Store: objects, Lasting: true, Address: "scale", MaxJobs: 4 * len(s.jobs), KeepJobs: len(s.jobs),
 		Lease: time.Minute, // saturated processors must not make leases expire
 	})
 	if err != nil {
 		return err
 	}
-	f, err := b.host(boss, func(server *grpc.Server) { boss.Register(server) })
+	c, err := b.serveHere(coord, func(server *grpc.Server) { coord.Register(server) })
 	if err != nil {
 		return err
 	}
-	defer f.stop()
+	defer c.stop()
 	ctx, cancel := context.WithCancel(context.Background())
 	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error { return boss.Run(ctx) })
+	group.Go(func() error { return coord.Run(ctx) })
 	var measured bool
 	for i := range s.workers {
 		stream := &memoryStream{ctx: ctx, requests: make(chan *pb.SessionRequest, 64), responses: make(chan *pb.SessionResponse, 64)}
-		group.Go(func() error { return boss.WorkerService().Session(stream) })
+		group.Go(func() error { return coord.WorkerService().Session(stream) })
 		group.Go(func() error { return s.work("w"+strconv.Itoa(i), stream) })
 	}
 	group.Go(func() error {
-		err := s.measure(ctx, f.server)
+		err := s.measure(ctx, c.server)
 		if measured = err == nil; measured {
 			cancel()
 		}

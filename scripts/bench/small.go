@@ -13,19 +13,19 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// smallTime is how long small jobs are counted.
+// smallTime is how long each measurement lasts.
 const smallTime = 5 * time.Second
 
-// small has clients submit jobs of one batch and read their results, one after the other: many
-// clients at a time, and one alone.
+// small measures clients that each submit a one-batch job, read its result, and repeat. It runs 20
+// clients at once, and then a single one.
 func (b *bench) small() error {
-	f, err := b.newFleet()
+	c, err := b.startCluster()
 	if err != nil {
 		return err
 	}
-	defer f.stop()
+	defer c.stop()
 	for _, name := range []string{"w1", "w2"} {
-		if err := f.add(name); err != nil {
+		if err := c.addWorker(name); err != nil {
 			return err
 		}
 	}
@@ -41,7 +41,7 @@ func (b *bench) small() error {
 		}},
 	} {
 		for _, n := range []int{20, 1} {
-			times, err := f.jobs(n, kind.spec)
+			times, err := c.repeatJob(n, kind.spec)
 			if err != nil {
 				return err
 			}
@@ -53,16 +53,16 @@ func (b *bench) small() error {
 	return nil
 }
 
-// jobs runs a job again and again over so many connections, and returns how long each took.
-func (f *fleet) jobs(connections int, spec *pb.JobSpec) (times []time.Duration, _ error) {
+// repeatJob runs a job in a loop on each connection, and returns the duration of every run.
+func (c *cluster) repeatJob(connections int, spec *pb.JobSpec) (times []time.Duration, _ error) {
 	ctx, cancel := context.WithTimeout(context.Background(), smallTime)
 	defer cancel()
 	var mu sync.Mutex
-	var faults error
+	var errs error
 	var clients sync.WaitGroup
 	for range connections {
 		clients.Go(func() {
-			client, err := api.Dial(f.server)
+			client, err := api.Dial(c.server)
 			for err == nil {
 				began := time.Now()
 				if err = oneJob(ctx, client, spec); err == nil {
@@ -71,18 +71,18 @@ func (f *fleet) jobs(connections int, spec *pb.JobSpec) (times []time.Duration, 
 					mu.Unlock()
 				}
 			}
-			if api.CodeOf(err) != api.Timeout { // which ends the count
+			if api.CodeOf(err) != api.Timeout { // the timeout is the normal end
 				mu.Lock()
-				faults = errors.Join(faults, err)
+				errs = errors.Join(errs, err)
 				mu.Unlock()
 			}
 		})
 	}
 	clients.Wait()
 	if len(times) == 0 {
-		faults = errors.Join(faults, errors.New("no job was done"))
+		errs = errors.Join(errs, errors.New("no job finished"))
 	}
-	return times, faults
+	return times, errs
 }
 
 func oneJob(ctx context.Context, client *api.Client, spec *pb.JobSpec) error {

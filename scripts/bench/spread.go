@@ -35,8 +35,8 @@ var spreadMeasurements = []measurement{
 type task struct {
 	name, sql string
 	tables    map[string]string // patterns, by name; "input" is the job's source
-	format    string            // of the result's files; empty to print CSV
-	answer    string            // of the first entrant; all others must agree, also in later matches
+	format    string            // the format of the result's files; empty to print CSV
+	answer    string            // the first entrant's answer; all others must agree, also in later matches
 }
 
 // entrant is a program that runs tasks. It writes a result's files into the folder out.
@@ -130,25 +130,25 @@ func againstGNUSort(b *bench, tasks []task) error {
 	}})
 }
 
-// twoAgainstOne compares two fleets, each with a store in a folder. A worker has one slot, and its Go
+// twoAgainstOne compares two clusters, each with a store in a folder. A worker has one slot, and its Go
 // code runs on one core.
 func twoAgainstOne(memory string) match {
 	return func(b *bench, tasks []task) error {
 		var entrants []entrant
 		for i, name := range []string{"1 worker", "2 workers"} {
-			f, err := b.newFleet()
+			c, err := b.startCluster()
 			if err != nil {
 				return err
 			}
-			defer f.stop()
-			f.env = []string{"GOMAXPROCS=1"}
+			defer c.stop()
+			c.env = []string{"GOMAXPROCS=1"}
 			for w := range i + 1 {
-				if err := f.add("w"+strconv.Itoa(w), memoryFlags(memory)...); err != nil {
+				if err := c.addWorker("w"+strconv.Itoa(w), memoryFlags(memory)...); err != nil {
 					return err
 				}
 			}
 			entrants = append(entrants, entrant{name, func(t task, out string) *exec.Cmd {
-				return f.client(append([]string{"submit", "--wait"}, t.flags(out)...)...)
+				return c.client(append([]string{"submit", "--wait"}, t.flags(out)...)...)
 			}})
 		}
 		return b.race(tasks, entrants[1], entrants[0])

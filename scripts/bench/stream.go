@@ -16,80 +16,80 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 )
 
-// newForgetful begins a fleet whose coordinator is a part of this process, and keeps
-// no log.
-func (b *bench) newForgetful() (*fleet, error) {
+// startWithoutLog starts a cluster whose coordinator runs in this process and keeps no log.
+func (b *bench) startWithoutLog() (*cluster, error) {
 	var member *gossip.Gossip
-	boss, err := coordinator.New(coordinator.Config{Leads: func(term uint64) { member.Lead(term) }})
+	coord, err := coordinator.New(coordinator.Config{Leads: func(term uint64) { member.Lead(term) }})
 	if err != nil {
 		return nil, err
 	}
-	f, err := b.host(boss, func(server *grpc.Server) { boss.Register(server) })
+	c, err := b.serveHere(coord, func(server *grpc.Server) { coord.Register(server) })
 	if err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	member, err = gossip.Start(ctx, gossip.Config{
-		Name: "forgetful", Role: gossip.Coordinator, Bind: "127.0.0.1:0", Addresses: []string{f.server}, Logger: slog.New(slog.DiscardHandler),
+		Name: "no-log", Role: gossip.Coordinator, Bind: "127.0.0.1:0", Addresses: []string{c.server}, Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		cancel()
 		return nil, err
 	}
 	go member.Run(ctx)
-	go boss.Run(ctx)
-	stop := f.end
-	f.gossip, f.end = member.Addr(), func() { cancel(); stop() }
-	return f, nil
+	go coord.Run(ctx)
+	stop := c.stopLocal
+	c.gossip, c.stopLocal = member.Addr(), func() { cancel(); stop() }
+	return c, nil
 }
 
-// newStreams begins one that has nothing but a bare stream to each of three processes.
-func (b *bench) newStreams() (*fleet, error) {
-	boss, err := coordinator.New(coordinator.Config{}) // for its options alone
+// startBareStreams starts three processes that exchange lease messages with this one over bare gRPC
+// streams, without a coordinator or workers.
+func (b *bench) startBareStreams() (*cluster, error) {
+	coord, err := coordinator.New(coordinator.Config{}) // only for its server options
 	if err != nil {
 		return nil, err
 	}
 	bare := &bareStream{}
-	f, err := b.host(boss, func(server *grpc.Server) { pb.RegisterWorkerServiceServer(server, bare) })
+	c, err := b.serveHere(coord, func(server *grpc.Server) { pb.RegisterWorkerServiceServer(server, bare) })
 	if err != nil {
 		return nil, err
 	}
-	f.leased = func() (int64, error) { return bare.done.Load(), nil }
+	c.leased = func() (int64, error) { return bare.done.Load(), nil }
 	for i := range 3 {
-		cmd := exec.Command(b.program("baseline"), "stream", f.server)
-		f.workers[strconv.Itoa(i)] = cmd
+		cmd := exec.Command(b.program("baseline"), "stream", c.server)
+		c.workers[strconv.Itoa(i)] = cmd
 		err = errors.Join(err, cmd.Start())
 	}
-	return f, err
+	return c, err
 }
 
-// host has this process serve a fleet on a free port of loopback.
-func (b *bench) host(boss *coordinator.Coordinator, register func(*grpc.Server)) (*fleet, error) {
+// serveHere starts a gRPC server with a coordinator's options in this process, on a free loopback
+// port.
+func (b *bench) serveHere(coord *coordinator.Coordinator, register func(*grpc.Server)) (*cluster, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return nil, err
 	}
-	server := grpc.NewServer(boss.ServerOptions()...)
+	server := grpc.NewServer(coord.ServerOptions()...)
 	register(server)
 	go server.Serve(listener)
-	f, err := b.fleet()
-	f.server, f.end = listener.Addr().String(), server.Stop
-	return f, err
+	c, err := b.newCluster()
+	c.server, c.stopLocal = listener.Addr().String(), server.Stop
+	return c, err
 }
 
-// streamWindow is how many leases are under way on a bare stream: as many as wait
-// at a worker at the most.
+// streamWindow is the number of leases in flight on a bare stream. It equals the most leases that a
+// worker queues.
 const streamWindow = 4096
 
-// bareStream grants leases to whoever comes, without a thought: the messages are a
-// session's, with all that a lease of an empty batch has in them, and nothing
-// decides, remembers or runs anything.
+// bareStream grants leases unconditionally. Its messages are those of a real session with empty
+// batches, but it schedules and records nothing.
 type bareStream struct {
 	pb.UnimplementedWorkerServiceServer
 	done atomic.Int64
 }
 
-// Session answers outcomes by as many leases.
+// Session grants one new lease for each outcome.
 func (s *bareStream) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.SessionResponse]) error {
 	var granted int64
 	next := func(n int) (leases []*pb.Lease) {
@@ -117,12 +117,12 @@ func (s *bareStream) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, 
 	}
 }
 
-// digest is as long as a context's.
+// digest has the length of a real job context's digest.
 const digest = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 
 var source = &pb.Fragment{Extent: emptyBatches}
 
-// emptyLease is a lease of an empty batch, as the coordinator grants it.
+// emptyLease returns the lease that a coordinator would grant for an empty batch.
 func emptyLease(at int64) *pb.Lease {
 	return &pb.Lease{
 		Fence: &pb.Fence{Log: 1 << 60, Term: 1, Lease: uint64(at + 1)}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Context: digest,

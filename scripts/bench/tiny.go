@@ -7,20 +7,20 @@ import (
 	"path/filepath"
 )
 
-// tiny has batches of one line each, which cost next to nothing by themselves.
+// tiny measures the overhead per batch. Each batch has one line, so its own work is negligible.
 func (b *bench) tiny() error {
-	for _, way := range []struct {
+	for _, setup := range []struct {
 		name  string
 		lines int
 		ours  []string
-		bare  string // what does the same by hand, if anything
+		bare  string // the command of ./baseline that does the same work, or empty
 	}{
 		{"function", 200_000, []string{"functions", "--function", "sha"}, ""},
 		{"SQL", 20_000, []string{"millrace", "--sql", "SELECT upper(line) AS line FROM batch"}, "queries"},
 	} {
-		folder, err := b.once(fmt.Sprint("tiny", way.lines), func(folder string) error {
+		folder, err := b.once(fmt.Sprint("tiny", setup.lines), func(folder string) error {
 			return writeFile(filepath.Join(folder, "lines.txt"), func(w *bufio.Writer) {
-				for i := range way.lines {
+				for i := range setup.lines {
 					fmt.Fprintln(w, "line", i)
 				}
 			})
@@ -38,15 +38,15 @@ func (b *bench) tiny() error {
 				}
 				runs = append(runs, run)
 			}
-			return float64(way.lines) / median(runs).Seconds(), nil
+			return float64(setup.lines) / median(runs).Seconds(), nil
 		}
-		ours, err := rate(way.ours[0], append([]string{"run", "-q", "--batch-records", "1", input}, way.ours[1:]...)...)
+		ours, err := rate(setup.ours[0], append([]string{"run", "-q", "--batch-records", "1", input}, setup.ours[1:]...)...)
 		if err != nil {
 			return err
 		}
-		fmt.Printf("%-10s %8.0f batches/s", way.name, ours)
-		if way.bare != "" {
-			bare, err := rate("baseline", way.bare, input)
+		fmt.Printf("%-10s %8.0f batches/s", setup.name, ours)
+		if setup.bare != "" {
+			bare, err := rate("baseline", setup.bare, input)
 			if err != nil {
 				return err
 			}

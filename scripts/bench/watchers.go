@@ -20,16 +20,16 @@ const (
 // watchers follows one job over many TLS connections with one certificate. It measures the
 // coordinator's peak memory, and how long the job's end takes to reach all clients.
 func (b *bench) watchers() error {
-	f, err := b.fleet("MILLRACE_MAX_MEMORY=1GiB")
+	c, err := b.newCluster("MILLRACE_MAX_MEMORY=1GiB")
 	if err != nil {
 		return err
 	}
-	defer f.stop()
-	pki, err := f.startSecured()
+	defer c.stop()
+	pki, err := c.startSecured()
 	if err != nil {
 		return err
 	}
-	connect, err := f.dialer(pki, "anna")
+	connect, err := c.dialer(pki, "anna")
 	if err != nil {
 		return err
 	}
@@ -44,7 +44,7 @@ func (b *bench) watchers() error {
 	if err != nil {
 		return err
 	}
-	before := peakOf(f.head.Process.Pid)
+	before := peakMiB(c.leader.Process.Pid)
 	all, ctx := errgroup.WithContext(ctx)
 	connecting := make(chan struct{}, connectingAtOnce)
 	for i := 0; i < watchingClients+connectingAtOnce && ctx.Err() == nil; i++ {
@@ -65,7 +65,7 @@ func (b *bench) watchers() error {
 		return err
 	}
 	fmt.Printf("%d clients served, %.0f kB each at the peak; all saw the end within %v\n", watchingClients,
-		(peakOf(f.head.Process.Pid)-before)*(1<<20)/1e3/watchingClients, time.Since(cancelled).Round(time.Millisecond))
+		(peakMiB(c.leader.Process.Pid)-before)*(1<<20)/1e3/watchingClients, time.Since(cancelled).Round(time.Millisecond))
 	return nil
 }
 

@@ -17,7 +17,7 @@ var update = flag.Bool("update", false, "rewrite the responses in the scripts")
 type Player func(line string) []string
 
 // Run plays each of testdata/*.txt with a new player, and compares the responses with those in the
-// script. Prefix starts each response's line.
+// script. Each response's line starts with prefix.
 func Run(t *testing.T, prefix string, newPlayer func(*testing.T) Player) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {

@@ -44,8 +44,8 @@ func (s *Server) Start() error {
 			return conn.Close()
 		}
 		if time.Now().After(late) {
-			said, _ := os.ReadFile(filepath.Join(s.folder, "log"))
-			return errors.Join(fmt.Errorf("it does not listen at %s: %s", s.Address, said), s.Kill())
+			output, _ := os.ReadFile(filepath.Join(s.folder, "log"))
+			return errors.Join(fmt.Errorf("the server does not listen at %s: %s", s.Address, output), s.Kill())
 		}
 		select {
 		case <-s.ended:
@@ -73,7 +73,7 @@ func (s *Server) launch() error {
 	s.process, s.ended = process, ended
 	go func() {
 		defer close(ended)
-		process.Wait() //nolint:errcheck // it is killed
+		process.Wait() //nolint:errcheck // the error only reports the kill
 	}()
 	return nil
 }
@@ -136,8 +136,8 @@ group.initial.rebalance.delay.ms=0
 	run := func(class string, args ...string) *exec.Cmd {
 		return exec.Command(java, append([]string{"-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", libraries + "/*", class}, args...)...)
 	}
-	if said, err := run("kafka.tools.StorageTool", "format", "-t", "bWlsbHJhY2VtaWxscmFjZQ", "-c", settings).CombinedOutput(); err != nil {
-		return nil, fmt.Errorf("format Kafka's folder: %w: %s", err, said)
+	if output, err := run("kafka.tools.StorageTool", "format", "-t", "bWlsbHJhY2VtaWxscmFjZQ", "-c", settings).CombinedOutput(); err != nil {
+		return nil, fmt.Errorf("format Kafka's folder: %w: %s", err, output)
 	}
 	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, command: func() *exec.Cmd { return run("kafka.Kafka", settings) }}
 	return s, s.Start()
@@ -167,8 +167,8 @@ func Postgres() (*Server, error) {
 		asPostgres(cmd, folder)
 		return cmd
 	}
-	if said, err := run("initdb", "-D", data, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C").CombinedOutput(); err != nil {
-		return nil, fmt.Errorf("make a database: %w: %s", err, said)
+	if output, err := run("initdb", "-D", data, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C").CombinedOutput(); err != nil {
+		return nil, fmt.Errorf("create the database: %w: %s", err, output)
 	}
 	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, command: func() *exec.Cmd {
 		return run("postgres", "-D", data, "-p", ports[0], "-h", "127.0.0.1", "-k", folder)

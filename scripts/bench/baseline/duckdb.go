@@ -20,23 +20,23 @@ func query(script string) error {
 	if !strings.HasPrefix(sql, "COPY ") {
 		sql = "COPY (" + sql + ") TO '/dev/stdout' (FORMAT csv, HEADER)"
 	}
-	return connected(func(ask func(string) error) error { return ask(strings.Join(append(setup, sql), ";")) })
+	return withDuckDB(func(exec func(string) error) error { return exec(strings.Join(append(setup, sql), ";")) })
 }
 
-// queries asks it for each line of a file by itself, on all processors at a time.
+// queries runs one query for each line of a file, on all cores.
 func queries(path string) error {
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return err
 	}
 	lines := make(chan string)
-	var asking errgroup.Group
+	var group errgroup.Group
 	for range runtime.NumCPU() {
-		asking.Go(func() error {
-			return connected(func(ask func(string) error) error {
-				err := ask("SET threads = 1")
+		group.Go(func() error {
+			return withDuckDB(func(exec func(string) error) error {
+				err := exec("SET threads = 1")
 				for line := range lines {
-					err = errors.Join(err, ask("SELECT upper(line) AS line FROM (VALUES ('"+line+"')) AS batch(line)"))
+					err = errors.Join(err, exec("SELECT upper(line) AS line FROM (VALUES ('"+line+"')) AS batch(line)"))
 				}
 				return err
 			})
@@ -46,19 +46,19 @@ func queries(path string) error {
 		lines <- strings.TrimSuffix(line, "\n")
 	}
 	close(lines)
-	return asking.Wait()
+	return group.Wait()
 }
 
-// connected has something done with a DuckDB of its own.
-func connected(do func(ask func(sql string) error) error) error {
+// withDuckDB opens a new in-memory DuckDB, and calls do with a function that executes SQL in it.
+func withDuckDB(do func(exec func(sql string) error) error) error {
 	var db duckdb.Database
 	if duckdb.Open(":memory:", &db) == duckdb.StateError {
-		return errors.New("DuckDB does not open")
+		return errors.New("can't open DuckDB")
 	}
 	defer duckdb.Close(&db)
 	var conn duckdb.Connection
 	if duckdb.Connect(db, &conn) == duckdb.StateError {
-		return errors.New("DuckDB does not connect")
+		return errors.New("can't connect to DuckDB")
 	}
 	defer duckdb.Disconnect(&conn)
 	return do(func(sql string) error {

@@ -54,37 +54,37 @@ func lines(path string, do func(line []byte)) error {
 	return s.Err()
 }
 
-// shards is how many maps the words of one core lie in.
+// shards is the number of maps over which each core spreads its words.
 const shards = 16
 
-// counts has the words of one goroutine: a map finds a word's place in ns, so
-// that counting a known word allocates nothing.
+// counts holds one goroutine's word counts. The map gives a word's index in the slices, so counting a
+// known word allocates nothing.
 type counts struct {
-	places map[string]int
-	words  []string
-	ns     []int64
+	indexes map[string]int
+	words   []string
+	totals  []int64
 }
 
 func (c *counts) add(word []byte, n int64) {
-	place, ok := c.places[string(word)]
+	index, ok := c.indexes[string(word)]
 	if !ok {
-		place = len(c.ns)
+		index = len(c.totals)
 		text := string(word)
-		c.places[text] = place
-		c.words, c.ns = append(c.words, text), append(c.ns, 0)
+		c.indexes[text] = index
+		c.words, c.totals = append(c.words, text), append(c.totals, 0)
 	}
-	c.ns[place] += n
+	c.totals[index] += n
 }
 
-// words counts words in a few maps for each core, by hash, merges the maps of a
-// hash on one core, and prints all of them sorted.
+// words prints the sorted word counts of the files. Each core counts into its own shards, chosen by
+// the word's hash. Each shard is then merged on one core.
 func words(pattern string) error {
 	var seed = maphash.MakeSeed()
 	idle := make(chan *[shards]counts, runtime.GOMAXPROCS(0))
 	for range cap(idle) {
 		var all [shards]counts
 		for i := range all {
-			all[i].places = map[string]int{}
+			all[i].indexes = map[string]int{}
 		}
 		idle <- &all
 	}
@@ -119,15 +119,15 @@ func mergeShards(each []*[shards]counts) [][]entry {
 			defer func() { <-limit }()
 			total := &each[0][shard]
 			for _, other := range each[1:] {
-				for place, word := range other[shard].words {
-					total.add([]byte(word), other[shard].ns[place])
+				for index, word := range other[shard].words {
+					total.add([]byte(word), other[shard].totals[index])
 				}
 				other[shard] = counts{}
 			}
-			for place, word := range total.words {
-				sorted[shard] = append(sorted[shard], entry{word, total.ns[place]})
+			for index, word := range total.words {
+				sorted[shard] = append(sorted[shard], entry{word, total.totals[index]})
 			}
-			total.places = nil
+			total.indexes = nil
 			slices.SortFunc(sorted[shard], func(a, b entry) int { return strings.Compare(a.word, b.word) })
 		})
 	}
@@ -140,7 +140,7 @@ type entry struct {
 	n    int64
 }
 
-// printCounts merges sorted shards on their way out.
+// printCounts merges the sorted shards, and prints them.
 func printCounts(shards [][]entry) error {
 	w := bufio.NewWriterSize(os.Stdout, 1<<20)
 	for {

@@ -10,21 +10,21 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// message is what bench puts into topics.
+// message is a Kafka message that bench produces.
 type message struct {
 	ID   int    `json:"id"`
 	Sent int64  `json:"sent"`
 	Key  string `json:"key"`
 }
 
-// live reads one topic and writes another, as `BROKER IN OUT WINDOW ONCE` says: each tenth
-// message, or how many there were of each key in windows of time. What it had is lost with it,
-// and what it has written may come twice, unless ONCE is true: then all that it makes of what
-// has come is a transaction, as it takes for results that are there once.
-func live(how string) error {
+// live reads one topic and writes another. Its argument is "BROKER IN OUT WINDOW ONCE". If WINDOW is
+// 0, it writes every tenth message. Otherwise it writes each key's count per window. It saves no
+// state. If ONCE is true, it writes the results of each poll in a transaction, as exactly-once
+// delivery requires.
+func live(argument string) error {
 	var broker, in, out, window string
 	var once bool
-	if _, err := fmt.Sscan(how, &broker, &in, &out, &window, &once); err != nil {
+	if _, err := fmt.Sscan(argument, &broker, &in, &out, &window, &once); err != nil {
 		return err
 	}
 	length, err := time.ParseDuration(window)
@@ -41,7 +41,7 @@ func live(how string) error {
 	}
 	defer client.Close()
 	w := windows{length: length.Milliseconds(), reached: map[int32]int64{}, counts: map[int64]map[string]int{}}
-	tell := func(row any) {
+	emit := func(row any) {
 		value, _ := json.Marshal(row)
 		client.Produce(context.Background(), &kgo.Record{Value: value}, nil)
 	}
@@ -65,13 +65,13 @@ func live(how string) error {
 			case w.length > 0:
 				w.add(r.Partition, m)
 			case m.ID%10 == 0:
-				tell(map[string]any{"id": m.ID, "sent": m.Sent})
+				emit(map[string]any{"id": m.ID, "sent": m.Sent})
 			}
 		})
 		if failed != nil {
 			return failed
 		}
-		w.end(tell)
+		w.flush(emit)
 		if once {
 			if err := errors.Join(client.Flush(context.Background()), client.EndTransaction(context.Background(), kgo.TryCommit)); err != nil {
 				return err
@@ -80,10 +80,10 @@ func live(how string) error {
 	}
 }
 
-// windows count messages.
+// windows counts messages by time window and key.
 type windows struct {
 	length  int64           // in milliseconds; 0 for none
-	reached map[int32]int64 // the time that each partition is at
+	reached map[int32]int64 // each partition's latest message time
 	counts  map[int64]map[string]int
 }
 
@@ -96,20 +96,20 @@ func (w *windows) add(partition int32, m message) {
 	w.counts[start][m.Key]++
 }
 
-// end tells the windows that all partitions are past.
-func (w *windows) end(tell func(row any)) {
-	var least int64
+// flush emits and deletes the windows that all partitions have passed.
+func (w *windows) flush(emit func(row any)) {
+	var watermark int64
 	for _, at := range w.reached {
-		if least == 0 || at < least {
-			least = at
+		if watermark == 0 || at < watermark {
+			watermark = at
 		}
 	}
 	for start, keys := range w.counts {
-		if start+w.length > least {
+		if start+w.length > watermark {
 			continue
 		}
 		for key, n := range keys {
-			tell(map[string]any{"t": time.UnixMilli(start).UTC().Format(time.DateTime), "key": key, "n": n, "sent": start})
+			emit(map[string]any{"t": time.UnixMilli(start).UTC().Format(time.DateTime), "key": key, "n": n, "sent": start})
 		}
 		delete(w.counts, start)
 	}

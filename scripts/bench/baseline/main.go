@@ -1,5 +1,5 @@
-// Command baseline does by hand, in one process with goroutines, what bench
-// measures millrace against.
+// Command baseline has the plain Go and plain DuckDB programs that bench compares Millrace with. Each
+// runs in one process.
 package main
 
 import (
@@ -14,7 +14,7 @@ func main() {
 	}
 	run := map[string]func(string) error{"duckdb": query, "queries": queries, "words": words, "sha": sha, "stream": stream, "live": live}[os.Args[1]]
 	if run == nil {
-		fmt.Fprintf(os.Stderr, "baseline: no %q\n", os.Args[1])
+		fmt.Fprintf(os.Stderr, "baseline: unknown command %q\n", os.Args[1])
 		os.Exit(2)
 	}
 	if err := run(os.Args[2]); err != nil {

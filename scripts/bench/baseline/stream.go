@@ -10,8 +10,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// stream answers each lease that comes over a bare stream by what a worker would
-// say of an empty batch, until the stream breaks.
+// stream answers each lease on a bare gRPC stream with a worker's outcome for an empty batch. It runs
+// until the stream breaks.
 func stream(address string) error {
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {

@@ -26,7 +26,7 @@ func words(line string, emit func(string, int64)) error {
 
 func add(a, b int64) int64 { return a + b }
 
-// sha is twenty rounds of SHA-256 over a line.
+// sha emits the result of twenty rounds of SHA-256 over a line.
 func sha(line []byte, emit func(string)) error {
 	sum := sha256.Sum256(line)
 	for range 19 {
@@ -36,10 +36,10 @@ func sha(line []byte, emit func(string)) error {
 	return nil
 }
 
-// task takes 20 ms, and writes to the ledger that BENCH_LEDGER names when it
-// begins and when it ends. Two tasks misbehave, if they are there.
+// task takes 20 ms, and logs when it begins and when it ends. The line "task kills" exits the process,
+// and "task hangs" never returns.
 func task(line string, emit func(string)) error {
-	if err := write("begin", line); err != nil {
+	if err := logEvent("begin", line); err != nil {
 		return err
 	}
 	switch line {
@@ -50,16 +50,18 @@ func task(line string, emit func(string)) error {
 	}
 	time.Sleep(20 * time.Millisecond)
 	emit(line)
-	return write("end", line)
+	return logEvent("end", line)
 }
 
-// write appends a line in one go, so that lines of several processes don't mix.
-func write(what, line string) error {
-	return note(fmt.Sprintf("%s %d %s\n", what, time.Now().UnixNano(), line))
+// logEvent logs that a task begins or ends, with the time.
+func logEvent(event, line string) error {
+	return appendToLog(fmt.Sprintf("%s %d %s\n", event, time.Now().UnixNano(), line))
 }
 
-func note(line string) error {
-	file, err := os.OpenFile(os.Getenv("BENCH_LEDGER"), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
+// appendToLog appends a line to the file $BENCH_TASK_LOG. It uses one write, so that the lines of
+// several processes don't mix.
+func appendToLog(line string) error {
+	file, err := os.OpenFile(os.Getenv("BENCH_TASK_LOG"), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
 	}
@@ -67,33 +69,33 @@ func note(line string) error {
 	return errors.Join(err, file.Close())
 }
 
-// work is what a process has to do for toil.
-var work struct {
+// pending holds the time that sleep still owes, and the number of lines that it hasn't logged yet.
+var pending struct {
 	sync.Mutex
 	owed  time.Duration
 	begun int
 }
 
-// toil takes as long as a line says first, BENCH_SLOW times that where it is set. It
-// sleeps for several lines at once when they are short, and notes how many began.
-func toil(line string, emit func(string)) error {
+// sleep takes the duration at the start of the line, multiplied by $BENCH_SLOW if that is set. It
+// combines short durations into one sleep of at least 1 ms, and logs how many lines each sleep covers.
+func sleep(line string, emit func(string)) error {
 	emit(line)
 	text, _, _ := strings.Cut(line, " ")
 	each, err := time.ParseDuration(text)
 	if err != nil {
 		return err
 	}
-	work.Lock()
-	defer work.Unlock()
-	work.begun++
-	if work.owed += each * slowness; work.owed < time.Millisecond {
+	pending.Lock()
+	defer pending.Unlock()
+	pending.begun++
+	if pending.owed += each * slowness; pending.owed < time.Millisecond {
 		return nil
 	}
-	err = note(fmt.Sprintln(work.begun))
+	err = appendToLog(fmt.Sprintln(pending.begun))
 	start := time.Now()
-	time.Sleep(work.owed)
-	work.owed -= time.Since(start)
-	work.begun = 0
+	time.Sleep(pending.owed)
+	pending.owed -= time.Since(start)
+	pending.begun = 0
 	return err
 }
 
@@ -102,12 +104,12 @@ var slowness = func() time.Duration {
 	return time.Duration(max(n, 1))
 }()
 
-// tally does the same, and counts the lines.
-func tally(line string, emit func(string, int64)) error {
-	return toil(line, func(string) { emit("lines", 1) })
+// sleepAndCount sleeps like sleep, and counts the lines.
+func sleepAndCount(line string, emit func(string, int64)) error {
+	return sleep(line, func(string) { emit("lines", 1) })
 }
 
-// thousands fails at a bad record, whose text is no number.
+// thousands emits the values that are multiples of 1,000. It fails if a value is not a number.
 func thousands(row struct{ Value string }, emit func(string)) error {
 	n, err := strconv.Atoi(row.Value[1:])
 	if n%1000 == 0 && err == nil {
@@ -118,7 +120,7 @@ func thousands(row struct{ Value string }, emit func(string)) error {
 
 func nothing(context.Context, *worker.Input[[]byte], func([]byte)) error { return nil }
 
-// clock tells when it was called, in nanoseconds since 1970.
+// clock emits the current time, in nanoseconds since 1970.
 func clock(_ []byte, emit func(string)) error {
 	emit(strconv.FormatInt(time.Now().UnixNano(), 10))
 	return nil
@@ -127,5 +129,5 @@ func clock(_ []byte, emit func(string)) error {
 func main() {
 	cli.Main(worker.Keyed("words", words, add), worker.Map("sha", sha), worker.Map("task", task),
 		worker.Batch("nothing", nothing), worker.Map("clock", clock),
-		worker.Map("toil", toil), worker.Map("thousands", thousands), worker.Keyed("tally", tally, add))
+		worker.Map("sleep", sleep), worker.Map("thousands", thousands), worker.Keyed("sleep-and-count", sleepAndCount, add))
 }

@@ -1,0 +1,219 @@
+package main
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+)
+
+// measurement is a benchmark that prints its own report.
+type measurement struct {
+	name  string
+	about string
+	run   func(b *bench) error
+}
+
+var measurements = []measurement{
+	{"leases", "empty batches, leased by a coordinator to three worker processes, against bare gRPC streams with the same messages (wanted: 0.30), and with a log in a synced folder against none (wanted: 0.80)", (*bench).leases},
+	{"scale", "1,000 simulated workers, 10,000 jobs and 1,000,000 batches through a coordinator with a log, and a tenth of that; -size scales both (wanted: at most 50 µs of processor time per batch, equal at both sizes)", (*bench).scale},
+	{"idle", "from the submission of a job until its batch runs, on an idle cluster (wanted: 0.6 ms with a log)", (*bench).idle},
+	{"small", "jobs of one batch, from their submission to their results (wanted: 200 a second over 20 connections, and p50 under 50 ms over one)", (*bench).small},
+	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).tiny},
+	{"crowd", "small jobs of one client while ten hostile clients attack the coordinator, against the same jobs alone (wanted: at most 2 times as long)", (*bench).crowd},
+	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).watchers},
+	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).files},
+	{"scaling", "two worker processes of one slot against one, CPU-bound (wanted: 1.8 times the speed, on two free cores)", (*bench).scaling},
+	{"faults", "2,000 tasks of 20 ms on three workers, while a worker or the coordinator is killed or stopped (wanted: all results complete, no gap over 2 s)", (*bench).faults},
+	{"failover", "the same, and a standby takes over from a killed leader (wanted: a complete result, no task run twice, no gap over 2 s)", (*bench).failover},
+	{"slow", "jobs on four workers of which one is ten times slower, against three healthy ones (wanted: at most 1.25 times their time, at most 5 % started twice)", (*bench).slow},
+	{"bad", "4,000,000 records of which 5 break a query or a function, against the same job without bad records", (*bench).bad},
+	{"live", "the latency from producing a Kafka message to reading its result", (*bench).live},
+	{"standby", "the CPU use of an idle standby (wanted: under 1 % of a core)", (*bench).standby},
+}
+
+// cluster is a coordinator and its workers. They run the program in ./functions.
+type cluster struct {
+	bench     *bench
+	folder    string
+	env       []string
+	server    string
+	gossip    string
+	leader    *exec.Cmd             // the first coordinator; nil if it runs in this process
+	standby   *exec.Cmd             // the second coordinator, or nil
+	stopLocal func()                // stops the parts that run in this process
+	leased    func() (int64, error) // returns the number of finished leases
+	waiting   *exec.Cmd             // the client that waits for the job
+	stopped   atomic.Bool
+
+	supervisors sync.WaitGroup // the goroutines that restart workers
+
+	mu      sync.Mutex
+	workers map[string]*exec.Cmd
+}
+
+// startCluster starts a cluster without workers. Its coordinator keeps its log in a synced folder.
+func (b *bench) startCluster(env ...string) (*cluster, error) {
+	c, err := b.newCluster(env...)
+	if err != nil {
+		return nil, err
+	}
+	return c, c.start("127.0.0.1:0", "127.0.0.1:0")
+}
+
+// newCluster returns a cluster that has no processes yet.
+func (b *bench) newCluster(env ...string) (*cluster, error) {
+	folder, err := os.MkdirTemp(b.folder, "cluster-")
+	return &cluster{bench: b, folder: folder, env: env, workers: map[string]*exec.Cmd{}, stopLocal: func() {}}, err
+}
+
+// start starts the coordinator.
+func (c *cluster) start(listen, gossip string) (err error) {
+	var printed map[string]string
+	c.leader, printed, err = c.coordinator("--listen", listen, "--gossip", gossip)
+	c.server, c.gossip = printed["listen"], printed["gossip"]
+	return err
+}
+
+// startStandby starts a second coordinator, and adds its address to those that clients use.
+func (c *cluster) startStandby() error {
+	standby, printed, err := c.coordinator("--listen", "127.0.0.1:0", "--join", c.gossip)
+	c.standby, c.server = standby, c.server+","+printed["listen"]
+	return err
+}
+
+func (c *cluster) coordinator(args ...string) (*exec.Cmd, map[string]string, error) {
+	return c.launch(append([]string{"coordinator", "--log", "error", "--store", filepath.Join(c.folder, "store")}, args...)...)
+}
+
+// addWorker starts a worker with one slot.
+func (c *cluster) addWorker(name string, flags ...string) error {
+	cmd, _, err := c.launch(append([]string{"worker", "--log", "error", "--name", name, "--join", c.gossip, "--slots", "1",
+		"--data-root", "/", "--allow-command", "*", "--allow-connect", "*", "--temp-dir", c.folder}, flags...)...)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.workers[name] = cmd
+	if cmd != nil && c.stopped.Load() { // stop was called during the launch
+		cmd.Process.Kill()
+	}
+	return err
+}
+
+// launch starts a process, and returns the "key value" lines that it prints at its start. The key
+// gossip is the last one.
+func (c *cluster) launch(args ...string) (*exec.Cmd, map[string]string, error) {
+	cmd := exec.Command(c.bench.program("functions"), args...)
+	cmd.Env, cmd.Stderr = append(os.Environ(), c.env...), os.Stderr
+	out, err := cmd.StdoutPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	printed, lines := map[string]string{}, bufio.NewReader(out)
+	for printed["gossip"] == "" {
+		line, err := lines.ReadString('\n')
+		if err != nil {
+			return nil, nil, fmt.Errorf("%s: %w", args[0], errors.Join(err, cmd.Wait()))
+		}
+		name, value, _ := strings.Cut(strings.TrimSpace(line), " ")
+		printed[name] = value
+	}
+	go io.Copy(io.Discard, out)
+	return cmd, printed, nil
+}
+
+// client returns a command that talks to the cluster's coordinator.
+func (c *cluster) client(args ...string) *exec.Cmd {
+	cmd := exec.Command(c.bench.program("functions"), args...)
+	cmd.Env = append(os.Environ(), "MILLRACE_SERVER="+c.server)
+	return cmd
+}
+
+// stop kills all processes, and removes the cluster's folder.
+func (c *cluster) stop() {
+	c.stopped.Store(true)
+	c.mu.Lock()
+	processes := append(slices.Collect(maps.Values(c.workers)), c.leader, c.standby)
+	c.mu.Unlock()
+	for _, cmd := range processes {
+		if cmd != nil {
+			cmd.Process.Signal(syscall.SIGCONT) // it may be suspended
+			cmd.Process.Kill()
+			cmd.Wait() // the error only reports the kill
+		}
+	}
+	c.supervisors.Wait()
+	c.stopLocal()
+	os.RemoveAll(c.folder)
+}
+
+// scaling runs one job on one worker and on two. In turns with these, it runs a plain Go program on
+// one core and on two, which shows the best speedup that the machine allows.
+func (b *bench) scaling() error {
+	lines, err := b.lineFiles()
+	if err != nil {
+		return err
+	}
+	input := filepath.Join(lines, "*.txt")
+	fmt.Println("submit --wait --function sha, 2,000,000 lines, workers with --slots 1")
+	ours, plain := map[int][]time.Duration{}, map[int][]time.Duration{}
+	for range b.runs {
+		for _, n := range []int{1, 2} {
+			took, err := b.shaOn(n, input)
+			if err != nil {
+				return err
+			}
+			ours[n] = append(ours[n], took)
+			cmd := exec.Command(b.program("baseline"), "sha", input)
+			cmd.Env = append(os.Environ(), "GOMAXPROCS="+strconv.Itoa(n))
+			run, err := measure(cmd)
+			if err != nil {
+				return err
+			}
+			plain[n] = append(plain[n], run.wall)
+		}
+	}
+	printScaling("workers", ours)
+	printScaling("plain Go, on cores", plain)
+	return nil
+}
+
+func printScaling(name string, times map[int][]time.Duration) {
+	medianSeconds := func(n int) float64 {
+		slices.Sort(times[n])
+		return times[n][len(times[n])/2].Seconds()
+	}
+	fmt.Printf("%-18s one %.2f s, two %.2f s: %.2f times the speed\n", name, medianSeconds(1), medianSeconds(2), medianSeconds(1)/medianSeconds(2))
+}
+
+func (b *bench) shaOn(workers int, input string) (time.Duration, error) {
+	c, err := b.startCluster("GOMAXPROCS=1") // for every process; the coordinator has little to do
+	if err != nil {
+		return 0, err
+	}
+	defer c.stop()
+	for i := range workers {
+		if err := c.addWorker("w" + strconv.Itoa(i)); err != nil {
+			return 0, err
+		}
+	}
+	start := time.Now()
+	cmd := c.client("submit", "--wait", "--quiet", "--function", "sha", "--output", filepath.Join(c.folder, "out"), input)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return 0, fmt.Errorf("submit: %w\n%s", err, out)
+	}
+	return time.Since(start), nil
+}

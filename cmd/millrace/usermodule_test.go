@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 )
 
@@ -17,22 +18,22 @@ import (
 func buildUserModule(t *testing.T) string {
 	t.Helper()
 	repository, errAbs := filepath.Abs("../..")
+	ourMod, errMod := os.ReadFile("../../go.mod")
 	sums, errSums := os.ReadFile("../../go.sum")
 	module, programs := t.TempDir(), t.TempDir()
-	goMod := fmt.Sprintf(`module example.com/user
-
+	// The module keeps our requirements, because go mod tidy would need the network to add them.
+	goMod := strings.Replace(string(ourMod), "module github.com/millrace/millrace", "module example.com/user", 1) + fmt.Sprintf(`
 require github.com/millrace/millrace v0.0.0
-
 replace github.com/millrace/millrace => %q
 `, repository)
-	if err := errors.Join(errAbs, errSums,
+	if err := errors.Join(errAbs, errMod, errSums,
 		os.CopyFS(module, os.DirFS("testdata/usermodule")),
 		os.WriteFile(filepath.Join(module, "go.mod"), []byte(goMod), 0o644),
 		os.WriteFile(filepath.Join(module, "go.sum"), sums, 0o644),
 	); err != nil {
 		t.Fatal(err)
 	}
-	build := exec.Command("go", "build", "-mod=mod", "-o", programs, "./...") // -mod=mod completes go.mod
+	build := exec.Command("go", "build", "-o", programs, "./...")
 	build.Dir, build.Env = module, append(os.Environ(), "GOPROXY=off", "GOWORK=off")
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %v\n%s", build.Args, err, out)

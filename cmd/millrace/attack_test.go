@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// client is somebody with a certificate of his own, and a connection.
+// client issues a client certificate for name, and returns a connection that uses it.
 func (c *cluster) client(name string) *grpc.ClientConn {
 	c.Helper()
 	if got := c.run("certs", "pki", "--name", name, "--role", "client"); got.status != 0 {
@@ -38,7 +38,7 @@ func (c *cluster) client(name string) *grpc.ClientConn {
 	return conn
 }
 
-// peak is the most memory that a process had, in MiB.
+// peak returns the process's peak resident memory, in MiB.
 func (p *process) peak(t *testing.T) int {
 	t.Helper()
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.cmd.Process.Pid))
@@ -53,9 +53,8 @@ func (p *process) peak(t *testing.T) int {
 	return kilobytes >> 10
 }
 
-// Three clients do what they can to take the coordinator down: large requests, jobs that
-// nobody can run, and readers who don't read. It keeps to its memory, and others get
-// their answers.
+// Three clients attack the coordinator with large requests, jobs that no worker can run, and results that
+// they never read. The coordinator stays within its memory limit, and still answers other clients.
 func TestBadClients(t *testing.T) {
 	c := secured(t, "--max-memory", "256MiB")
 	name := c.lines("line", 1000)

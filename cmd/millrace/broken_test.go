@@ -38,7 +38,7 @@ var (
 	somethingElse = damage{"something else", func(string) string { return "k,v\nthis is no such file at all\n" }}
 )
 
-// rows is CSV that no compression makes small.
+// rows returns n rows of CSV that compress badly.
 func rows(n int) string {
 	var b strings.Builder
 	b.WriteString("k,v\n")
@@ -51,7 +51,7 @@ func rows(n int) string {
 	return b.String()
 }
 
-// A file that is broken is never read as if it ended there.
+// A damaged compressed file is an error. It is never treated as a shorter file.
 func TestBrokenCompression(t *testing.T) {
 	for ending, compress := range map[string]func(*testing.T, string) string{".gz": gzipped, ".zst": zstandard, ".bz2": bzipped} {
 		for _, damage := range []damage{cutOff, startOf, flipped, lastBytes, somethingElse} {
@@ -73,7 +73,7 @@ func TestBrokenCompression(t *testing.T) {
 	}
 }
 
-// bzipped needs a program: there is no compressor in Go.
+// bzipped compresses text with the program bzip2, because Go has no bzip2 compressor.
 func bzipped(t *testing.T, text string) string {
 	t.Helper()
 	path, err := exec.LookPath("bzip2")
@@ -117,10 +117,10 @@ func TestBrokenTables(t *testing.T) {
 	}
 }
 
-// brokenOffsets makes the offsets of a column of strings lie.
+// brokenOffsets corrupts the offsets of a string column.
 func brokenOffsets(t *testing.T, data string) string {
 	t.Helper()
-	const first = "\x00\x00\x00\x00\x09\x00\x00\x00" // the first of them is k40822041
+	const first = "\x00\x00\x00\x00\x09\x00\x00\x00" // the offsets of the first string, k40822041
 	at := strings.Index(data, first)
 	if at < 0 {
 		t.Fatal("no offsets where they are expected")
@@ -134,7 +134,7 @@ func TestEmptyTables(t *testing.T) {
 	w.fails(w.run("run", "--command", "cat", "a.arrow"), "a.arrow: is empty, so it is not a valid Arrow file")
 }
 
-// What other programs wrote is read by SQL and by commands alike.
+// Queries and commands can both read Parquet files that other programs wrote.
 func TestParquetOfOthers(t *testing.T) {
 	needSQL(t)
 	folder := corpus.Path(t, "parquet")

@@ -14,7 +14,7 @@ import (
 
 // These tests run the clients that docs/api.md shows, against a real cluster.
 
-// needPython skips a test where Python lacks a module, and says so.
+// needPython skips the test if Python lacks one of the modules.
 func needPython(t *testing.T, modules string) {
 	t.Helper()
 	if out, err := exec.Command("python3", "-c", "import "+modules).CombinedOutput(); err != nil {
@@ -22,7 +22,7 @@ func needPython(t *testing.T, modules string) {
 	}
 }
 
-// stubs generates Python code from proto/, and nothing else, into a folder.
+// stubs generates Python code from proto/ alone, and returns its folder.
 func (w *world) stubs() string {
 	w.Helper()
 	protos, err := filepath.Glob("../../proto/millrace/v1/*.proto")
@@ -37,7 +37,7 @@ func (w *world) stubs() string {
 	return folder
 }
 
-// python runs an example, with the stubs if it needs any.
+// python runs a Python example, with the generated stubs if it needs them.
 func (w *world) python(stubs, example string, args ...string) outcome {
 	w.Helper()
 	script, err := filepath.Abs(filepath.Join("../../examples/python", example))
@@ -92,7 +92,7 @@ var grpcurl = sync.OnceValues(func() (string, error) {
 	return strings.TrimSpace(string(out)), err
 })
 
-// curl calls a method with grpcurl, which knows it by reflection.
+// curl calls a method with grpcurl, which finds it by gRPC reflection.
 func (c *cluster) curl(args ...string) outcome {
 	c.Helper()
 	path, err := grpcurl()

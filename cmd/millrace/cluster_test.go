@@ -24,28 +24,28 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// cluster is a coordinator and workers on loopback, each a process.
+// cluster is a coordinator and its workers, each a separate process on loopback.
 type cluster struct {
 	*world
 	coordinator *process
-	flags       []string // of the coordinator
-	env         []string // of workers
+	flags       []string // the coordinator's flags
+	env         []string // the workers' environment
 	members     map[string]*process
 }
 
-// newCluster starts a coordinator with flags, and so many workers of one slot,
-// w1, w2 and so on, that may do everything. They end with the test.
+// newCluster starts a coordinator with the flags, and the given number of workers, named w1, w2 and so on.
+// Each worker has one slot and all permissions. The processes end with the test.
 func (w *world) newCluster(workers int, flags ...string) *cluster {
 	w.Helper()
 	if !longtest.Full() {
 		w.Skip("SKIPPED: clusters of processes run in make long")
 	}
 	c := &cluster{world: w, flags: flags, members: map[string]*process{}}
-	ports, err := storetest.FreePorts(2) // where it can be started again
+	ports, err := storetest.FreePorts(2) // fixed ports, so that the coordinator can be restarted on them
 	if err != nil {
 		w.Fatal(err)
 	}
-	c.coordinator = c.boss("127.0.0.1:"+ports[0], "127.0.0.1:"+ports[1])
+	c.coordinator = c.startCoordinator("127.0.0.1:"+ports[0], "127.0.0.1:"+ports[1])
 	w.env = append(w.env, "MILLRACE_SERVER="+c.server())
 	for i := range workers {
 		c.start(fmt.Sprintf("w%d", i+1))
@@ -56,8 +56,8 @@ func (w *world) newCluster(workers int, flags ...string) *cluster {
 	return c
 }
 
-// boss starts a coordinator. All of a cluster have one store.
-func (c *cluster) boss(listen, gossip string, flags ...string) *process {
+// startCoordinator starts a coordinator. All coordinators of a cluster share one store.
+func (c *cluster) startCoordinator(listen, gossip string, flags ...string) *process {
 	c.Helper()
 	args := []string{"coordinator", "--log", "debug", "--listen", listen, "--gossip", gossip, "--store", c.path("store")}
 	return c.launch(millrace, slices.Concat(args, c.flags, flags)...)
@@ -66,13 +66,13 @@ func (c *cluster) boss(listen, gossip string, flags ...string) *process {
 func (c *cluster) server() string { return c.coordinator.said["listen"] }
 func (c *cluster) gossip() string { return c.coordinator.said["gossip"] }
 
-// start starts a worker of this name with one slot; flags come last and win.
+// start starts a worker with one slot and all permissions. The flags override these defaults.
 func (c *cluster) start(name string, flags ...string) *process {
 	c.Helper()
 	return c.startProgram(c.program, name, append([]string{"--data-root", c.dir, "--allow-command", "*", "--allow-connect", "*", "--sandbox", "auto"}, flags...)...)
 }
 
-// startProgram starts a worker that may do only what its flags say.
+// startProgram starts a worker that has only the permissions in its flags.
 func (c *cluster) startProgram(program, name string, flags ...string) *process {
 	c.Helper()
 	temp := c.path("temp-" + name)
@@ -87,13 +87,13 @@ func (c *cluster) startProgram(program, name string, flags ...string) *process {
 	return p
 }
 
-// attached waits until the coordinator has heard of a worker's process.
+// attached waits until the coordinator reports a worker as ready.
 func (c *cluster) attached(name string) {
 	c.Helper()
 	c.eventually("worker "+name+" is ready", func() bool { return c.workerState(name) == "ready" })
 }
 
-// eventually waits for what no process says of itself.
+// eventually polls until a condition holds. Use it for changes that no process logs.
 func (c *cluster) eventually(what string, is func() bool) {
 	c.Helper()
 	deadline := time.After(patience)
@@ -106,10 +106,10 @@ func (c *cluster) eventually(what string, is func() bool) {
 	}
 }
 
-// logs are the ends of what all processes logged.
+// logs returns the end of each process's log.
 func (c *cluster) logs() string {
 	var b strings.Builder
-	tell := func(name string, p *process) {
+	add := func(name string, p *process) {
 		var kept strings.Builder
 		for line := range strings.Lines(p.log.String()) {
 			if !strings.Contains(line, "msg=gossip says") {
@@ -120,10 +120,10 @@ func (c *cluster) logs() string {
 		fmt.Fprintf(&b, "--- %s:\n%s\n", name, text[max(0, len(text)-3000):])
 	}
 	if c.coordinator != nil {
-		tell("coordinator", c.coordinator)
+		add("coordinator", c.coordinator)
 	}
 	for name, p := range c.members {
-		tell(name, p)
+		add(name, p)
 	}
 	return b.String()
 }
@@ -134,7 +134,7 @@ func (c *cluster) submit(args ...string) outcome {
 	return c.run(append([]string{"submit", "--wait"}, args...)...)
 }
 
-// begin submits a job, and returns its identifier at once.
+// begin submits a job, and returns its ID without waiting.
 func (c *cluster) begin(args ...string) string {
 	c.Helper()
 	got := c.run(append([]string{"submit"}, args...)...)
@@ -184,7 +184,7 @@ func (c *cluster) waitReasons(id string) string {
 	return strings.Join(explained.GetWaiting(), " ")
 }
 
-// ends waits for a job's end, and for the state that it ends in.
+// ends waits until a job ends, and checks its final state.
 func (c *cluster) ends(id, state string) {
 	c.Helper()
 	c.run("watch", id)
@@ -193,17 +193,17 @@ func (c *cluster) ends(id, state string) {
 	}
 }
 
-// process is one that runs beside the test.
+// process is a child process that runs in the background.
 type process struct {
 	cmd  *exec.Cmd
 	out  *bufio.Reader
-	said map[string]string // what it printed of itself
+	said map[string]string // the "key value" lines that it printed at its start
 	log  *log
 	done chan struct{} // closed when it has ended
 	sick bool          // it may log errors
 }
 
-// log gathers what a process logs, and wakes those who wait for words in it.
+// log collects a process's standard error, and wakes the goroutines that wait for new lines.
 type log struct {
 	mu     sync.Mutex
 	text   bytes.Buffer
@@ -224,8 +224,8 @@ func (l *log) String() string {
 	return l.text.String()
 }
 
-// has says whether all words are in one line, and what is closed once there is
-// more to look at.
+// has reports whether one line contains all the words. If not, it returns a channel that is closed when
+// the log grows.
 func (l *log) has(words []string) (bool, <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -237,7 +237,7 @@ func (l *log) has(words []string) (bool, <-chan struct{}) {
 	return false, l.change
 }
 
-// launch starts a process that prints what it is, and waits until it has.
+// launch starts a coordinator or a worker, and waits until it has printed its addresses.
 func (c *cluster) launch(program string, args ...string) *process {
 	c.Helper()
 	return c.started(c.spawn(program, args...), args[0])
@@ -260,7 +260,8 @@ func (c *cluster) started(p *process, kind string) *process {
 	return p
 }
 
-// pythonFolders are what programs on workers must see for Python, which may lie anywhere.
+// pythonFolders returns the folders of the Python installation, which sandboxed programs must be allowed
+// to read.
 var pythonFolders = sync.OnceValue(func() string {
 	path, err := exec.LookPath("python3")
 	if err != nil {
@@ -273,7 +274,7 @@ var pythonFolders = sync.OnceValue(func() string {
 	return filepath.Dir(filepath.Dir(path)) + "," + strings.TrimSpace(string(prefix))
 })
 
-// spawn starts a process that ends with the test at the latest.
+// spawn starts a process, and kills it when the test ends.
 func (c *cluster) spawn(program string, args ...string) *process {
 	c.Helper()
 	cmd := exec.Command(program, args...)
@@ -294,7 +295,7 @@ func (c *cluster) spawn(program string, args ...string) *process {
 	}
 	writer.Close()
 	go func() {
-		cmd.Wait() // its status is in the ProcessState
+		cmd.Wait() // ProcessState has the exit status
 		close(p.done)
 	}()
 	c.Cleanup(func() {
@@ -309,15 +310,15 @@ func (c *cluster) spawn(program string, args ...string) *process {
 	return p
 }
 
-// kill ends a process at once, if it has not ended.
+// kill kills the process, and waits until it has exited.
 func (p *process) kill() {
-	p.cmd.Process.Signal(syscall.SIGCONT) // it may be stopped
+	p.cmd.Process.Signal(syscall.SIGCONT) // it may be suspended
 	p.cmd.Process.Kill()
 	<-p.done
 }
 
-// hears waits until a process has logged a line with all these words.
-func (c *cluster) hears(p *process, words ...string) {
+// waitForLog waits until a process has logged a line with all the words.
+func (c *cluster) waitForLog(p *process, words ...string) {
 	c.Helper()
 	deadline := time.After(patience)
 	for {
@@ -338,7 +339,7 @@ func (c *cluster) hears(p *process, words ...string) {
 	}
 }
 
-// exits waits for a process to end, and checks with which status.
+// exits waits until a process exits, and checks its status and its log.
 func (c *cluster) exits(p *process, status int, said ...string) {
 	c.Helper()
 	select {
@@ -356,7 +357,7 @@ func (c *cluster) exits(p *process, status int, said ...string) {
 	}
 }
 
-// find names all files below a folder.
+// find returns the paths of all files below a folder.
 func (w *world) find(folder string) []string {
 	var all []string
 	filepath.WalkDir(w.path(folder), func(path string, entry os.DirEntry, err error) error {

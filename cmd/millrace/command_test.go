@@ -68,8 +68,8 @@ func TestCommandsThatFail(t *testing.T) {
 	}
 }
 
-// What fails is tried again as often as was said, and what it wrote is not in
-// the result.
+// A failed command is retried as often as --retries says. The output of failed attempts is not in the
+// result.
 func TestCommandsAreTriedAgain(t *testing.T) {
 	const flaky = `cat; echo x >>tries; test $(wc -l <tries) -ge 3`
 	w := parallel(t, map[string]string{"a.txt": "a\n"})
@@ -93,7 +93,7 @@ func TestCommandsThatDoNotListen(t *testing.T) {
 	w.fails(w.run("run", "-q", "--command", "false", "--retries", "0", "a.txt"), "exited with status 1")
 }
 
-// No program that a batch started outlives it, whoever its parent is by then.
+// No process that a batch started outlives the batch, even if the process has a new parent.
 func TestCommandsThatLeaveChildren(t *testing.T) {
 	for name, shell := range map[string]string{
 		"in the background": "sleep 1001 & echo done",
@@ -115,7 +115,7 @@ func TestCommandsThatLeaveChildren(t *testing.T) {
 	}
 }
 
-// Much output is passed on without being held in memory.
+// A large output is streamed, and not held in memory.
 func TestCommandsThatSayMuch(t *testing.T) {
 	size := 400 << 20
 	if !longtest.Full() {
@@ -147,9 +147,9 @@ func TestCommandsThatSayMuch(t *testing.T) {
 	}
 }
 
-// ended waits for a process, which is then done with stderr too.
+// ended waits until a process has exited and closed its standard error.
 func ended(cmd *exec.Cmd, stderr *bytes.Buffer) outcome {
-	cmd.Wait() // its status says how it ended
+	cmd.Wait() // ProcessState has the exit status
 	return outcome{"", stderr.String(), cmd.ProcessState.ExitCode()}
 }
 

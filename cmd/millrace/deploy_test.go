@@ -23,7 +23,7 @@ import (
 
 const deploy = "../../deploy"
 
-// needTool skips a test, with how to get what it lacks.
+// needTool skips the test if a tool is missing, and says how to install it.
 func needTool(t *testing.T, name, from string) string {
 	t.Helper()
 	path, err := exec.LookPath(name)
@@ -33,7 +33,7 @@ func needTool(t *testing.T, name, from string) string {
 	return path
 }
 
-// The units are what systemd understands, all of it.
+// systemd accepts every line of the unit files.
 func TestSystemdUnits(t *testing.T) {
 	t.Parallel()
 	analyze := needTool(t, "systemd-analyze", "Debian's systemd")
@@ -48,7 +48,7 @@ func TestSystemdUnits(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		text = bytes.ReplaceAll(text, []byte("/usr/local/bin/millrace"), []byte("/bin/true")) // it must be there
+		text = bytes.ReplaceAll(text, []byte("/usr/local/bin/millrace"), []byte("/bin/true")) // the program must exist
 		copies = append(copies, filepath.Join(dir, filepath.Base(unit)))
 		if err := os.WriteFile(copies[len(copies)-1], text, 0o600); err != nil {
 			t.Fatal(err)
@@ -59,7 +59,7 @@ func TestSystemdUnits(t *testing.T) {
 	}
 }
 
-// A worker has longer to leave than its drain takes, everywhere.
+// In every deployment, a worker's stop timeout is longer than its drain.
 func TestStoppingOutlastsTheDrain(t *testing.T) {
 	t.Parallel()
 	worker := deployed(t, "systemd/millrace-worker@.service")
@@ -78,8 +78,7 @@ func TestStoppingOutlastsTheDrain(t *testing.T) {
 	}
 }
 
-// A worker's programs have sandboxes and control groups of their own: nothing in its unit
-// forbids to make them.
+// The worker's unit allows it to create sandboxes and control groups for its programs.
 func TestWorkersMayHoldPrograms(t *testing.T) {
 	t.Parallel()
 	worker := "\n" + deployed(t, "systemd/millrace-worker@.service")
@@ -102,7 +101,7 @@ func deployed(t *testing.T, name string) string {
 	return string(text)
 }
 
-// manifests are all objects for Kubernetes.
+// manifests returns all Kubernetes objects in deploy/.
 func manifests(t *testing.T) []map[string]any {
 	t.Helper()
 	var all []map[string]any
@@ -128,7 +127,7 @@ func manifests(t *testing.T) []map[string]any {
 	return all
 }
 
-// at walks down an object.
+// at returns the value at a path in a nested object.
 func at(object any, path ...string) any {
 	for _, name := range path {
 		fields, _ := object.(map[string]any)
@@ -137,7 +136,7 @@ func at(object any, path ...string) any {
 	return object
 }
 
-// environment is what a pod's only container has in it.
+// environment returns the environment variables of a pod's only container.
 func environment(pod map[string]any) map[string]string {
 	all := map[string]string{}
 	for _, container := range pod["containers"].([]any) {
@@ -150,14 +149,14 @@ func environment(pod map[string]any) map[string]string {
 	return all
 }
 
-// The manifests follow the schemas of Kubernetes, without a field more.
+// The manifests match the Kubernetes schemas, and have no unknown fields.
 func TestManifestsFollowTheirSchemas(t *testing.T) {
 	t.Parallel()
 	validate := needTool(t, "kubernetes-validate", "PyPI: pip install kubernetes-validate")
 	files, _ := filepath.Glob(deploy + "/kubernetes/*.yaml")
 	for _, file := range files {
 		if filepath.Base(file) == "kustomization.yaml" {
-			continue // is for kubectl
+			continue // only kubectl reads it
 		}
 		if out, err := exec.Command(validate, "--strict", file).CombinedOutput(); err != nil {
 			t.Errorf("%s: %v\n%s", file, err, out)
@@ -165,7 +164,7 @@ func TestManifestsFollowTheirSchemas(t *testing.T) {
 	}
 }
 
-// What the pods refer to is there: secrets, volumes, ports, each other.
+// Every secret, volume, port and service that a pod refers to exists.
 func TestManifestsFitTogether(t *testing.T) {
 	t.Parallel()
 	var pods []map[string]any
@@ -224,7 +223,7 @@ func servesAPod(t *testing.T, service map[string]any, pods []map[string]any) {
 	}
 }
 
-// Every variable and flag in deploy/ is a setting that there is.
+// Every environment variable and flag in deploy/ is a real setting.
 func TestDeployedSettingsAreThere(t *testing.T) {
 	w := parallel(t, nil)
 	known := map[string]bool{"MILLRACE_SERVER": true}
@@ -256,7 +255,8 @@ func TestDeployedSettingsAreThere(t *testing.T) {
 	}
 }
 
-// Workers that are too many are told once to drain, however long that takes, and count no more.
+// Each surplus worker is drained once, however long that takes, and no longer counts toward the cluster's
+// size.
 func TestSlurmScales(t *testing.T) {
 	w := parallel(t, nil)
 	for name, script := range map[string]string{
@@ -283,7 +283,7 @@ func TestSlurmScales(t *testing.T) {
 	}
 }
 
-// The Slurm script runs a job on a Slurm of two nodes, and leaves nothing behind.
+// The Slurm script runs a job on two Slurm nodes, and leaves no files behind.
 func TestSlurmScript(t *testing.T) {
 	if !longtest.Full() || !hasSQL {
 		t.Skip("SKIPPED: takes a while, and SQL")

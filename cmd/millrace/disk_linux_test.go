@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// small mounts a file system that is soon full.
+// small mounts a file system of the given size.
 func (w *world) small(name string, bytes int) string {
 	w.Helper()
 	path := w.path(name)
@@ -61,7 +61,7 @@ func TestFullOutputFolder(t *testing.T) {
 
 func TestFullTemporaryFolder(t *testing.T) {
 	for name, args := range map[string][]string{
-		"results": {"--max-memory", "64MiB", "--shell", "--command", muchText}, // of which outputs have an eighth
+		"results": {"--max-memory", "64MiB", "--shell", "--command", muchText}, // outputs get an eighth of it
 		"a sort":  {"--max-memory", "64MiB", "--sql", "SELECT r, hash(r) AS h FROM input, range(4000000) t(r) ORDER BY h"},
 		"stdin":   {"--command", "wc -c"},
 	} {
@@ -86,8 +86,8 @@ func TestFullTemporaryFolder(t *testing.T) {
 	}
 }
 
-// When jobs have filled the store, they can still be listed, cancelled and removed, and others have
-// room then.
+// When the store is full, jobs can still be listed, cancelled and removed. That frees space for other
+// jobs.
 func TestFullStore(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "x\n"})
 	if err := os.Mkdir(w.path("store"), 0o755); err != nil {

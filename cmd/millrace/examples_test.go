@@ -22,8 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// atRoot makes a world whose processes run in the repository, as its examples
-// are told to.
+// atRoot returns a world whose processes run in the repository's root, as the examples expect.
 func atRoot(t *testing.T) *world {
 	t.Helper()
 	w := parallel(t, nil)
@@ -72,7 +71,7 @@ func csvField(text string) string {
 	return text
 }
 
-// key is the word of a line of CSV.
+// key returns the first field of a CSV line.
 func key(line string) string {
 	return strings.ReplaceAll(strings.Trim(line[:strings.LastIndexByte(line, ',')], `"`), `""`, `"`)
 }
@@ -146,12 +145,12 @@ func TestExampleClassic(t *testing.T) {
 }
 
 func TestExampleGradient(t *testing.T) {
-	needSQL(t) // it finds the columns of CSV
+	needSQL(t) // DuckDB detects the CSV columns
 	w := atRoot(t)
 	w.program = gradient
 	got := w.run("run", "-q", "--output-format", "json", "examples/gradient/job.yaml")
 	again := w.run("run", "-q", "--output-format", "json", "examples/gradient/job.yaml")
-	w.done(again, got.stdout) // to the bit
+	w.done(again, got.stdout) // the result is identical, to the last bit
 	models := objects(t, got.stdout)
 	if len(models) != 1 {
 		t.Fatalf("%+v", got)
@@ -175,7 +174,7 @@ func number(t *testing.T, v any) float64 {
 	return n
 }
 
-// leastSquares is the line that fits points best.
+// leastSquares returns the line that fits the points best.
 func leastSquares(t *testing.T, path string) (slope, intercept float64) {
 	t.Helper()
 	data, err := os.ReadFile(path)
@@ -255,7 +254,7 @@ func TestExamplePython(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		path = "examples/wordcount/" + filepath.Base(path) // as it was given
+		path = "examples/wordcount/" + filepath.Base(path) // the path as the job names it
 		offset := 0
 		for line := range strings.Lines(string(data)) {
 			text := strings.TrimSuffix(line, "\n")
@@ -287,7 +286,7 @@ func TestExampleSensors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	files := filepath.Join(t.TempDir(), "files.yaml") // the same over files that are there
+	files := filepath.Join(t.TempDir(), "files.yaml") // the same job over existing files
 	if err := os.WriteFile(files, []byte(strings.Replace(string(job), "follow: {}", "", 1)), 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -302,8 +301,8 @@ func TestExampleAlert(t *testing.T) {
 	needSQL(t)
 	w := atRoot(t)
 	got := w.run("run", "-q", "--until", "now", "examples/alert/job.yaml")
-	told := regexp.MustCompile(`"status":"(\w+)".*?"service":"(\w+)".*?"since":"(.*?)"`).FindAllStringSubmatch(got.stdout, -1)
-	if len(told) != 2 || told[0][1] != "firing" || told[1][1] != "resolved" || told[0][2] != "search" || told[1][3] != "2026-03-01T08:03:00Z" {
+	alerts := regexp.MustCompile(`"status":"(\w+)".*?"service":"(\w+)".*?"since":"(.*?)"`).FindAllStringSubmatch(got.stdout, -1)
+	if len(alerts) != 2 || alerts[0][1] != "firing" || alerts[1][1] != "resolved" || alerts[0][2] != "search" || alerts[1][3] != "2026-03-01T08:03:00Z" {
 		t.Errorf("%+v", got)
 	}
 }

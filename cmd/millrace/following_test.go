@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// The same query gives the same over a pipe that ends, a file that grows, and files.
+// A query gives the same result over a pipe that ends, a growing file, and fixed files.
 func TestFollowedInput(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)
@@ -33,7 +33,7 @@ func TestFollowedInput(t *testing.T) {
 	}
 }
 
-// What files and pipes may have that nobody thinks of when a job begins.
+// A stream handles input that changes in unexpected ways after the job has started.
 func TestFollowedSurprises(t *testing.T) {
 	needSQL(t)
 	long := `{"a":"` + strings.Repeat("x", 2<<20) + `"}`
@@ -115,7 +115,7 @@ stages:
 	}
 }
 
-// parts are the words of all files of a followed job's folder, sorted.
+// parts returns the sorted words of all files in a stream's output folder.
 func (w *world) parts(folder string) []string {
 	w.Helper()
 	files, err := filepath.Glob(w.path(folder) + "/part-*")
@@ -134,7 +134,7 @@ func (w *world) parts(folder string) []string {
 	return all
 }
 
-// A job that has failed, or is another by now, goes on behind its results.
+// A stream that has failed or changed continues after its last results.
 func TestFollowingGoesOn(t *testing.T) {
 	needSQL(t)
 	good := "{\"a\":1}\n{\"a\":2}\n"
@@ -149,7 +149,7 @@ func TestFollowingGoesOn(t *testing.T) {
 	}
 }
 
-// A job takes the place of another on a fleet: each window is told once, with all of its records.
+// When a job replaces another on a cluster, each window is emitted once, with all of its records.
 func TestUpdate(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)
@@ -169,7 +169,7 @@ sink: {format: csv, files: {folder: out, every: 1s}}
 `, more))
 	}
 	old := c.begin("old.yaml")
-	c.eventually("the first windows are told", func() bool { return len(w.parts("out")) > 0 })
+	c.eventually("the first windows are emitted", func() bool { return len(w.parts("out")) > 0 })
 	next := c.run("update", old, "new.yaml", "--until", "now")
 	if next.status != 0 {
 		t.Fatalf("update: %+v", next)

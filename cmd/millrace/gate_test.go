@@ -14,9 +14,8 @@ import (
 	"time"
 )
 
-// gate decides when a line that the function `ask` was given goes on. That
-// function asks for each line, with its process's number, and waits for the
-// answer: so a test knows which worker holds which batch, and for how long.
+// gate controls the function `ask`. For each line, that function sends the line and its process ID to the
+// gate, and waits for an answer. So a test knows which worker holds which batch, and decides for how long.
 type gate struct {
 	*cluster
 	asked chan *question
@@ -24,20 +23,19 @@ type gate struct {
 
 	mu    sync.Mutex
 	open  bool
-	holds func(line string) bool // which lines wait while it is closed; nil for all
+	holds func(line string) bool // selects the lines that wait while the gate is closed; nil selects all
 	seen  []string               // lines in the order in which they were asked for
 }
 
-// question is a line that waits.
+// question is a line that waits at the gate.
 type question struct {
 	worker string
 	line   string
 	conn   net.Conn
-	gone   chan struct{} // closed when whoever asked is gone
+	gone   chan struct{} // closed when the function has disconnected
 }
 
-// newGate makes a gate that the cluster's workers, of those started from now on,
-// ask.
+// newGate starts a gate. Only workers that start after this call use it.
 func (c *cluster) newGate() *gate {
 	c.Helper()
 	folder, err := os.MkdirTemp("", "gate-") // a socket's path must be short
@@ -69,7 +67,7 @@ func (c *cluster) newGate() *gate {
 	return g
 }
 
-// serve takes one question, and waits until it is answered or taken back.
+// serve receives one question, and waits until it is answered or the function disconnects.
 func (g *gate) serve(conn net.Conn) {
 	defer conn.Close()
 	r := bufio.NewReader(conn)
@@ -92,11 +90,11 @@ func (g *gate) serve(conn net.Conn) {
 			return
 		}
 	}
-	r.ReadByte() // ends when it is closed there, too
+	r.ReadByte() // returns when either side closes the connection
 	close(q.gone)
 }
 
-// next waits for the next line that asks.
+// next waits for the next line to arrive at the gate.
 func (g *gate) next() *question {
 	g.Helper()
 	select {
@@ -113,13 +111,13 @@ func (g *gate) next() *question {
 	}
 }
 
-// pass lets a line go on.
+// pass lets the function continue with the line.
 func (q *question) pass() { fmt.Fprintln(q.conn, "pass") }
 
-// fail has the function fail.
+// fail makes the function return an error.
 func (q *question) fail(why string) { fmt.Fprintln(q.conn, why) }
 
-// leaves waits until whoever asked is gone, or was told to stop.
+// leaves waits until the function has disconnected, because its worker died or its batch was cancelled.
 func (g *gate) leaves(q *question) {
 	g.Helper()
 	select {
@@ -129,7 +127,7 @@ func (g *gate) leaves(q *question) {
 	}
 }
 
-// opens lets all lines pass from now on, except the lines that wait in next.
+// opens lets all lines pass from now on, except those that next has already returned.
 func (g *gate) opens() {
 	g.mu.Lock()
 	g.open = true
@@ -146,14 +144,14 @@ func (g *gate) opens() {
 	}()
 }
 
-// begun are all lines that were asked for, in that order.
+// begun returns all lines that have arrived at the gate, in order.
 func (g *gate) begun() []string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return slices.Clone(g.seen)
 }
 
-// ran checks that each line was asked for once, and each lost line twice.
+// ran checks that each line arrived once, and each lost line twice.
 func (g *gate) ran(lines []string, lost ...string) {
 	g.Helper()
 	times := map[string]int{}

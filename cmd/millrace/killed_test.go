@@ -13,8 +13,8 @@ import (
 	"testing"
 )
 
-// busy starts a job whose program holds the pipe "life" open for as long as it
-// or a child of it lives, and waits until it does.
+// busy starts a job, and waits until its program has opened the pipe "life". The pipe stays open while the
+// program or one of its children lives.
 func (w *world) busy(args ...string) (cmd *exec.Cmd, life *os.File, stderr *bytes.Buffer) {
 	w.Helper()
 	w.fifo("life")
@@ -34,7 +34,7 @@ func (w *world) busy(args ...string) (cmd *exec.Cmd, life *os.File, stderr *byte
 	return cmd, life, stderr
 }
 
-// lives is a program that never ends by itself, with a child.
+// lives is a program that starts a child and never exits.
 const lives = "exec 7>life; echo ready >&7; sleep 1003 & sleep 1004"
 
 func (w *world) signal(cmd *exec.Cmd, signal os.Signal) {
@@ -44,16 +44,15 @@ func (w *world) signal(cmd *exec.Cmd, signal os.Signal) {
 	}
 }
 
-// A process that is killed takes its programs with it, and the next one cleans
-// up after it.
+// When millrace is killed, its programs die too. The next run removes its temporary files.
 func TestKilled(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "a\n"})
 	cmd, life, _ := w.busy("run", "--shell", "--command", lives, "--output", "out", "a.txt")
 	w.signal(cmd, syscall.SIGKILL)
-	if _, err := io.ReadAll(life); err != nil { // ends when all that held it have
+	if _, err := io.ReadAll(life); err != nil { // returns when all holders of the pipe have exited
 		t.Error(err)
 	}
-	cmd.Wait() // it was killed, and says so
+	cmd.Wait() // the error only reports the kill
 	if left, err := os.ReadDir(w.temp); err != nil || len(left) != 1 {
 		t.Errorf("left by the dead: %v %v", left, err)
 	}
@@ -80,7 +79,7 @@ func TestInterrupted(t *testing.T) {
 	}
 }
 
-// The second signal ends what the first can't: a function that is deaf.
+// A second signal ends the process, even if a function ignores its context.
 func TestInterruptedTwice(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})
 	w.program = functions
@@ -99,10 +98,10 @@ func TestInterruptedTwice(t *testing.T) {
 	if status := ended(cmd, &bytes.Buffer{}).status; status != 130 && status != 143 {
 		t.Errorf("status %d", status)
 	}
-	w.done(w.run("run", "-q", "--function", "silent", "a.txt"), "") // cleans up
+	w.done(w.run("run", "-q", "--function", "silent", "a.txt"), "") // removes the temporary files
 }
 
-// Whoever reads may have enough: that is no failure, and nothing goes on.
+// When the reader closes the pipe, as head does, the job stops and the exit status is 0.
 func TestHead(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": strings.Repeat("line\n", 1<<20), "b.txt": "b\n"})
 	for _, args := range [][]string{

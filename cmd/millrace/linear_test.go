@@ -19,42 +19,40 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// This test has clients submit, look at, cancel and remove jobs while one leader
-// after the other is killed, and checks that what they heard could have been heard
-// from one coordinator that does one thing after the other.
+// In this test, clients submit, get, cancel and remove jobs while leaders are killed one after another. It
+// checks that the answers are linearizable: one sequential coordinator could have given them.
 
-// request is what a client asks for: by key or, once it is known, by the job.
+// request is a client's call. It names the job by its key, or by its ID once that is known.
 type request struct {
 	do  string // submit, get, cancel or remove
 	key string
 	job string
 }
 
-// answer is what it heard.
+// answer is the response to a request.
 type answer struct {
-	lost    bool // nothing: it may have happened, or may happen still
+	lost    bool // no response: the call may have taken effect, or still may
 	job     string
 	over    bool   // the job has ended
-	refused string // why
+	refused string // the reason
 }
 
-// keyed is the state of a key: of its job, which ends by being cancelled alone since
-// there is no worker.
+// keyed is the state of the job with one key. There is no worker, so a job ends only when it is cancelled.
 type keyed struct {
 	phase phase
-	job   string // empty when nobody has heard its name yet
+	job   string // empty until a client has received the ID
 }
 
 type phase int
 
 const (
-	free phase = iota // nobody has used the key
+	free phase = iota // the key is unused
 	waits
 	cancelled
 	removed
 )
 
-// oneCoordinator does one thing after the other.
+// oneCoordinator is the model: a coordinator that handles one request at a time.
 var oneCoordinator = porcupine.Model{
 	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
 		byKey := map[string][]porcupine.Operation{}
@@ -76,7 +74,7 @@ var oneCoordinator = porcupine.Model{
 	DescribeState:     func(state any) string { return fmt.Sprintf("%+v", state) },
 }
 
-// step says whether an answer is right, and what is true then.
+// step reports whether the model allows an answer, and returns the next state.
 func (s keyed) step(r request, a answer) (bool, keyed) {
 	right, next := answer{job: s.job}, s
 	switch {
@@ -97,7 +95,7 @@ func (s keyed) step(r request, a answer) (bool, keyed) {
 	if a.lost {
 		return true, next
 	}
-	if s.job == "" && a.job != "" { // whoever submitted it did not hear its name
+	if s.job == "" && a.job != "" { // the submitter never received the ID
 		next.job, right.job = a.job, a.job
 	}
 	right.over = right.refused == "" && next.phase == cancelled
@@ -107,18 +105,18 @@ func (s keyed) step(r request, a answer) (bool, keyed) {
 	return a == right, next
 }
 
-// visitor is a client that knows two coordinators.
-type visitor struct {
+// caller is a client that knows two coordinators.
+type caller struct {
 	number int
 	at     map[string]pb.JobServiceClient
-	where  []string // the next one to ask stands first
+	where  []string // the addresses; the first one gets the next call
 	book   *history
 }
 
-// history is what all visitors did and heard, and the jobs that they know.
+// history records the requests and answers of all callers, and the jobs that they know.
 type history struct {
 	began time.Time
-	heard chan struct{} // one for each answer
+	heard chan struct{} // gets one value per answer
 
 	mu   sync.Mutex
 	list []porcupine.Operation
@@ -136,10 +134,10 @@ func (h *history) add(o porcupine.Operation) {
 	h.list = append(h.list, o)
 }
 
-// perKey is about how many requests are made with a key.
+// perKey is the approximate number of requests per key.
 const perKey = 30
 
-// draw chooses what is to be asked next: mostly of the newest keys.
+// draw chooses the next request at random. It prefers the newest keys.
 func (h *history) draw() request {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -151,17 +149,16 @@ func (h *history) draw() request {
 	return r
 }
 
-// answerWithin is how long a visitor waits for an answer, before he gives it up for
-// lost.
+// answerWithin is how long a caller waits before it counts an answer as lost.
 const answerWithin = time.Second
 
-// visit asks one thing after the other until the context ends.
-func (v *visitor) visit(ctx context.Context) {
+// visit sends one request at a time until ctx ends.
+func (v *caller) visit(ctx context.Context) {
 	for ctx.Err() == nil {
 		o := porcupine.Operation{ClientId: v.number, Input: v.book.draw(), Call: v.book.now()}
 		a, standsBy := v.ask(ctx, o.Input.(request))
 		if standsBy || a.lost && o.Input.(request).do == "get" {
-			continue // nothing happened
+			continue // the call had no effect
 		}
 		o.Output, o.Return = a, v.book.now()
 		if a.lost {
@@ -175,9 +172,9 @@ func (v *visitor) visit(ctx context.Context) {
 	}
 }
 
-// ask makes one attempt at one coordinator, and turns to the other one when that did
-// not answer, or only stands by.
-func (v *visitor) ask(ctx context.Context, r request) (a answer, standsBy bool) {
+// ask sends a request to one coordinator. If that one doesn't answer or is a standby, the next request
+// goes to the other.
+func (v *caller) ask(ctx context.Context, r request) (a answer, standsBy bool) {
 	ctx, cancel := context.WithTimeout(ctx, answerWithin)
 	defer cancel()
 	job, err := v.call(ctx, v.at[v.where[0]], r)
@@ -196,24 +193,24 @@ func (v *visitor) ask(ctx context.Context, r request) (a answer, standsBy bool) 
 	}
 }
 
-func (v *visitor) turn() { v.where[0], v.where[1] = v.where[1], v.where[0] }
+func (v *caller) turn() { v.where[0], v.where[1] = v.where[1], v.where[0] }
 
-func (v *visitor) call(ctx context.Context, at pb.JobServiceClient, r request) (*pb.Job, error) {
-	wait := grpc.WaitForReady(true) // who is dead will be back
+func (v *caller) call(ctx context.Context, at pb.JobServiceClient, r request) (*pb.Job, error) {
+	wait := grpc.WaitForReady(true) // a killed coordinator is restarted
 	switch r.do {
 	case "submit":
 		spec := &pb.JobSpec{
 			Source: &pb.Source{Records: []string{"a"}},
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Function{Function: "same"}}},
 		}
-		told, err := at.SubmitJob(ctx, &pb.SubmitJobRequest{Spec: spec, Key: r.key}, wait)
-		return told.GetJob(), err
+		response, err := at.SubmitJob(ctx, &pb.SubmitJobRequest{Spec: spec, Key: r.key}, wait)
+		return response.GetJob(), err
 	case "get":
-		told, err := at.GetJob(ctx, &pb.GetJobRequest{Id: r.job}, wait)
-		return told.GetJob(), err
+		response, err := at.GetJob(ctx, &pb.GetJobRequest{Id: r.job}, wait)
+		return response.GetJob(), err
 	case "cancel":
-		told, err := at.CancelJob(ctx, &pb.CancelJobRequest{Id: r.job}, wait)
-		return told.GetJob(), err
+		response, err := at.CancelJob(ctx, &pb.CancelJobRequest{Id: r.job}, wait)
+		return response.GetJob(), err
 	}
 	_, err := at.RemoveJob(ctx, &pb.RemoveJobRequest{Id: r.job}, wait)
 	return nil, err
@@ -221,14 +218,14 @@ func (v *visitor) call(ctx context.Context, at pb.JobServiceClient, r request) (
 
 // TestLinearizable kills the leader again and again.
 func TestLinearizable(t *testing.T) {
-	const visitors, answersEach = 6, 300
+	const callers, answersEach = 6, 300
 	p := newPair(t, 0)
 	book := &history{began: time.Now(), heard: make(chan struct{}), jobs: map[string]string{}}
 	ctx, cancel := context.WithCancel(context.Background())
 	var visiting sync.WaitGroup
-	for i := range visitors {
-		v := &visitor{number: i, at: map[string]pb.JobServiceClient{}, book: book}
-		for _, coordinator := range []*process{p.coordinator, p.heir} {
+	for i := range callers {
+		v := &caller{number: i, at: map[string]pb.JobServiceClient{}, book: book}
+		for _, coordinator := range []*process{p.coordinator, p.standby} {
 			address := coordinator.said["listen"]
 			conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 			if err != nil {
@@ -255,7 +252,7 @@ func TestLinearizable(t *testing.T) {
 		dead.kill()
 		p.succeeds()
 		answers()
-		p.heir = p.returns(dead)
+		p.standby = p.returns(dead)
 	}
 	answers()
 	cancel()

@@ -1,6 +1,5 @@
-// Command millrace runs queries, programs and functions over many files in
-// micro-batches. Everything that it does is in package cli, which a binary with
-// functions of its own uses too.
+// Command millrace runs queries, programs and functions over many files in micro-batches. It only calls
+// cli.Main, as a user's own binary does.
 package main
 
 import "github.com/millrace/millrace/cmd/cli"

@@ -1,8 +1,7 @@
 //go:build unix
 
-// These tests run the program as its users do: a real process, over real files,
-// most of them broken on purpose. What is checked is the exit status, what is
-// said, and that nothing is left behind.
+// These tests run the program as its users do: as a real process, over real files, many of them damaged on
+// purpose. They check the exit status and the messages, and that no process or file is left behind.
 package main_test
 
 import (
@@ -23,7 +22,7 @@ import (
 	"testing"
 	"time"
 
-	_ "github.com/millrace/millrace/cmd/cli" // a result is no longer good when the program has changed
+	_ "github.com/millrace/millrace/cmd/cli" // invalidates cached test results when the program changes
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -37,7 +36,7 @@ func TestMain(m *testing.M) {
 		panic(err)
 	}
 	flag.Parse()
-	if !longtest.Enabled() { // cmd/cli has the quick tests of the command line
+	if !longtest.Enabled() { // internal/cli has the quick tests of the command line
 		fmt.Println("SKIPPED: these tests build four programs; make long runs them")
 		return
 	}
@@ -73,7 +72,7 @@ func build(dir string) error {
 	return nil
 }
 
-// patience bounds a process that hangs; it is never waited for otherwise.
+// patience is the timeout for a process that hangs. A passing test never reaches it.
 const patience = 90 * time.Second
 
 // world is a folder to run processes in.
@@ -84,8 +83,8 @@ type world struct {
 	env       []string
 }
 
-// place makes a world with files. When the test ends, no process of it may run
-// any more, and nothing may be left in its folder for temporary files.
+// place creates a world with files. When the test ends, it checks that the world's processes have exited
+// and left no temporary files.
 func place(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	base, err := filepath.EvalSymlinks(t.TempDir())
@@ -108,7 +107,7 @@ func place(t *testing.T, files map[string]string) *world {
 	return w
 }
 
-// parallel is place for a test that runs beside others.
+// parallel is like place, and marks the test as parallel.
 func parallel(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	t.Parallel()
@@ -136,7 +135,7 @@ func (w *world) read(name string) string {
 	return string(data)
 }
 
-// list names what is in a folder; nothing when there is none.
+// list returns the names in a folder, or nil if the folder is missing.
 func (w *world) list(folder string) []string {
 	entries, _ := os.ReadDir(w.path(folder))
 	var names []string
@@ -146,14 +145,14 @@ func (w *world) list(folder string) []string {
 	return names
 }
 
-// success is what _SUCCESS says of an output folder.
+// success is the content of an output folder's _SUCCESS file.
 type success struct {
 	Job   string   `json:"job"`
 	Files []string `json:"files"`
 }
 
-// written checks that an output folder holds the files that its _SUCCESS lists, and
-// no others. It returns what is in them, in their order.
+// written checks that an output folder holds exactly the files that its _SUCCESS lists. It returns their
+// contents, in order.
 func (w *world) written(folder string) []string {
 	w.Helper()
 	var mark success
@@ -170,7 +169,7 @@ func (w *world) written(folder string) []string {
 	return texts
 }
 
-// command is a process that has not been started.
+// command returns a command for the world's program, without starting it.
 func (w *world) command(args ...string) *exec.Cmd {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	w.Cleanup(cancel)
@@ -180,13 +179,13 @@ func (w *world) command(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// outcome is what a process left.
+// outcome is a process's output and exit status.
 type outcome struct {
 	stdout, stderr string
 	status         int
 }
 
-// run runs a process to its end.
+// run runs the program, and waits until it exits.
 func (w *world) run(args ...string) outcome {
 	w.Helper()
 	return w.finish(w.command(args...))
@@ -209,13 +208,14 @@ func (w *world) finish(cmd *exec.Cmd) outcome {
 	return outcome{stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()}
 }
 
-// done checks that a run succeeded with just this output.
+// done checks that a run succeeded with exactly this output, and that its standard error contains the
+// messages.
 func (w *world) done(got outcome, stdout string, said ...string) {
 	w.Helper()
 	w.want(got, 0, stdout, said...)
 }
 
-// fails checks that a run failed without any output, and what it said.
+// fails checks that a run failed without output, and that its standard error contains the messages.
 func (w *world) fails(got outcome, said ...string) {
 	w.Helper()
 	w.want(got, 1, "", said...)
@@ -228,12 +228,12 @@ func (w *world) want(got outcome, status int, stdout string, said ...string) {
 	}
 	for _, text := range said {
 		if !strings.Contains(got.stderr, text) {
-			w.Errorf("%q is not said in:\n%.4000s", text, got.stderr)
+			w.Errorf("%q is missing from:\n%.4000s", text, got.stderr)
 		}
 	}
 	for _, text := range []string{"goroutine ", "panic:", "nil pointer", "stage :"} {
 		if status != 0 && strings.Contains(firstLine(got.stderr), text) {
-			w.Errorf("%q is said in:\n%.4000s", text, got.stderr)
+			w.Errorf("%q appears in:\n%.4000s", text, got.stderr)
 		}
 	}
 }
@@ -247,7 +247,7 @@ func firstLine(text string) string {
 // them by the world's temporary folder in their environment.
 func (w *world) nothingRuns() {
 	w.Helper()
-	processes, _ := filepath.Glob("/proc/[0-9]*/environ") // none where there is no /proc
+	processes, _ := filepath.Glob("/proc/[0-9]*/environ") // empty on systems without /proc
 	for _, path := range processes {
 		if env, err := os.ReadFile(path); err == nil && bytes.Contains(env, []byte("TMPDIR="+w.temp+"\x00")) {
 			line, _ := os.ReadFile(filepath.Join(filepath.Dir(path), "cmdline"))
@@ -256,7 +256,7 @@ func (w *world) nothingRuns() {
 	}
 }
 
-// fifo makes a named pipe. Opening it waits for the other side.
+// fifo creates a named pipe. Opening it blocks until the other end is opened.
 func (w *world) fifo(name string) {
 	w.Helper()
 	if err := syscall.Mkfifo(w.path(name), 0o666); err != nil {
@@ -264,8 +264,8 @@ func (w *world) fifo(name string) {
 	}
 }
 
-// heard waits until a program has said "ready" into a named pipe.
-func (w *world) heard(name string) {
+// waitForReady waits until a program has written "ready" to a named pipe.
+func (w *world) waitForReady(name string) {
 	w.Helper()
 	file, err := os.Open(w.path(name))
 	if err != nil {
@@ -277,7 +277,7 @@ func (w *world) heard(name string) {
 	}
 }
 
-// needSQL skips a test where the build has no SQL.
+// needSQL skips the test if the build has no SQL.
 func needSQL(t *testing.T) {
 	t.Helper()
 	if !hasSQL {

@@ -9,22 +9,22 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// These tests run a fleet over a network of their own, and spoil it. They need
-// root, and say so where they are left out.
+// These tests run a cluster over a virtual network, and inject faults into it. They need root, and skip
+// otherwise.
 
-// netLease is how long a lease of these tests lasts.
+// netLease is the lease time in these tests.
 const netLease = 2 * time.Second
 
-// spread is a cluster over a network: the coordinator and the client on the
-// host c, workers on others.
+// spread is a cluster on a virtual network. The coordinator and the client run on the host c, and the
+// workers on other hosts.
 type spread struct {
 	*cluster
 	*gate
 	net *network
 }
 
-// newSpread starts a coordinator at an address of the host c, which gossips as
-// if all were on one machine, so that tests need not wait.
+// newSpread starts a coordinator at an address of the host c. It uses the fast gossip timing of a single
+// machine, to keep the tests short.
 func newSpread(n *network, address string) *spread {
 	n.Helper()
 	n.world.program = n.on("c", functions)
@@ -35,15 +35,13 @@ func newSpread(n *network, address string) *spread {
 	return &spread{cluster: c, gate: c.newGate(), net: n}
 }
 
-// work starts a worker on a host, which has its name, that knows nothing but
-// whom to join.
+// work starts a worker on a host, and names it after the host. The worker gets only the address to join.
 func (s *spread) work(host string) {
 	s.cluster.Helper()
 	s.startProgram(s.net.on(host, functions), host, "--data-root", s.dir, "--insecure", "--gossip-profile", "local")
 }
 
-// near lays the usual network, with workers on hosts of these names beside the
-// coordinator.
+// near creates a network with the coordinator and the named workers in one subnet.
 func near(t *testing.T, workers ...string) *spread {
 	t.Helper()
 	n := newNetwork(parallel(t, nil))
@@ -58,9 +56,8 @@ func near(t *testing.T, workers ...string) *spread {
 	return s
 }
 
-// A worker that is cut off for longer than its lease, both ways or one way,
-// loses what it held to the other one, does no harm with what it finished
-// meanwhile, and comes back.
+// A worker is cut off for longer than its lease, in one or both directions. Its batches move to the other
+// worker, its late outcomes do no harm, and it rejoins afterwards.
 func TestCutOffWorker(t *testing.T) {
 	for name, w := range map[string]way{"both ways": from | to, "nobody hears it": from, "it hears nobody": to} {
 		t.Run(name, func(t *testing.T) {
@@ -77,7 +74,7 @@ func TestCutOffWorker(t *testing.T) {
 			s.eventually("what w1 holds is taken back", func() bool { return s.holds("w1") == 0 })
 			t.Logf("taken back after %v", time.Since(began))
 			held["w2"].pass()
-			<-time.After(netLease - time.Since(began)) // the cut lasts for longer, however soon it was noticed
+			<-time.After(netLease - time.Since(began)) // the cut outlasts the lease, however soon it was detected
 			if w&from != 0 {                           // it could not say that it was done
 				s.again(held["w1"].line, "w2")
 			}
@@ -98,7 +95,7 @@ func TestCutOffWorker(t *testing.T) {
 	}
 }
 
-// again passes lines until this one is asked for by that worker.
+// again lets lines pass until the given worker asks for the given line.
 func (s *spread) again(line, worker string) {
 	s.cluster.Helper()
 	for q := s.next(); ; q = s.next() {
@@ -109,8 +106,7 @@ func (s *spread) again(line, worker string) {
 	}
 }
 
-// comesBack holds up all other workers until this one asks for a line of that
-// job.
+// comesBack blocks all other workers until the given worker asks for a line of the job.
 func (s *spread) comesBack(worker, lines string) {
 	s.cluster.Helper()
 	for {
@@ -126,15 +122,15 @@ func (s *spread) comesBack(worker, lines string) {
 	}
 }
 
-// holds is how many leases a worker has, as the coordinator sees it.
+// holds returns the number of a worker's leases, as the coordinator sees it.
 func (s *spread) holds(name string) int {
 	s.cluster.Helper()
 	w := s.worker(name)
 	return int(w.GetRunning() + w.GetWaiting())
 }
 
-// Over a network that loses every fifth packet and is slow, a job that is cut by
-// a fixed rule writes the same files as over a good one.
+// With a fixed batch size, a job writes the same files over a slow network with 20 % packet loss as over a
+// good one.
 func TestBadNetwork(t *testing.T) {
 	s := near(t, "w1", "w2")
 	s.opens()
@@ -155,14 +151,13 @@ func TestBadNetwork(t *testing.T) {
 	}
 }
 
-// Two workers that cannot reach each other, while the coordinator reaches both, do a
-// job together all the same.
+// Two workers that can't reach each other still share a job, if the coordinator reaches both.
 func TestWorkersApart(t *testing.T) {
 	s := near(t, "w1", "w2", "w3")
 	s.net.part("w1", "w2")
 	id := s.begin("--function", "ask", "--batch-records", "1", "-o", s.path("out"), "--single", s.lines("line", 12))
 	held := map[string]*question{}
-	for len(held) < 3 { // each has a part
+	for len(held) < 3 { // until each worker has a batch
 		q := s.next()
 		held[q.worker] = q
 	}
@@ -179,8 +174,8 @@ func TestWorkersApart(t *testing.T) {
 	}
 }
 
-// A worker in another network finds the coordinator and is found: it tells others
-// the address from which it reaches them.
+// A worker in another subnet joins the cluster. It advertises the address from which it reaches the
+// others.
 func TestWorkerBehindARouter(t *testing.T) {
 	n := newNetwork(parallel(t, nil))
 	s := newSpread(n, n.host("c")+":0")
@@ -207,8 +202,8 @@ func TestWorkerBehindARouter(t *testing.T) {
 	s.has(id, "line", 8)
 }
 
-// All of it works over IPv6.
-func TestIPv6Fleet(t *testing.T) {
+// A cluster works over IPv6.
+func TestIPv6Cluster(t *testing.T) {
 	n := newNetwork(parallel(t, nil))
 	n.host("c")
 	six := n.six("c")

@@ -18,9 +18,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// network is hosts, each a network namespace with an eth0, and this process
-// between them: it carries their packets, late or not at all where a test says
-// so.
+// network is a set of hosts, each a network namespace with a device eth0. This process carries their
+// packets, and delays or drops them as the test says.
 type network struct {
 	*world
 	prefix string
@@ -29,44 +28,43 @@ type network struct {
 	mu    sync.Mutex
 	hosts map[string]*host
 	at    map[netip.Addr]*host
-	apart map[[2]string]bool // hosts between which nothing passes
+	apart map[[2]string]bool // pairs of hosts whose packets are dropped
 	draw  *rand.Rand
 }
 
-// host is a host, as seen from the middle of the network.
+// host is the network's end of a host's link.
 type host struct {
 	name     string
 	tun      *os.File
 	from, to fault       // of its cable
-	arrive   chan packet // to it
+	arrive   chan packet // packets for this host
 }
 
-// packet is one on its way.
+// packet is a packet in transit.
 type packet struct {
 	data []byte
 	due  time.Time
 }
 
-// fault is what is wrong with a cable in one direction.
+// fault is the delay and loss of a link in one direction.
 type fault struct {
 	loss  float64 // the share of packets that are lost
 	delay time.Duration
 }
 
-// way is a direction on a host's cable.
+// way is a direction on a host's link.
 type way int
 
 const (
-	from way = 1 << iota // what the host sends
+	from way = 1 << iota // the packets that the host sends
 	to                   // what is sent to it
 )
 
-// The addresses: those near each other are numbered in one network, a host that
-// is behind a router has one of its own.
+// The addresses. Most hosts share one subnet, and a host behind a router has its own.
 const (
 	nearNet = "10.77.0."
 	nearSix = "fd00:77::"
-	// onTheWay is how many packets to one host may be on their way.
+	// onTheWay limits the packets in transit to one host.
 	onTheWay = 4096
 	// networkSeed decides which packets are lost.
 	networkSeed = 7
@@ -74,11 +72,11 @@ const (
 
 var networks atomic.Int32
 
-// newNetwork makes one without hosts, or skips the test where it may not.
+// newNetwork creates a network without hosts. It skips the test if it lacks the permissions.
 func newNetwork(w *world) *network {
 	w.Helper()
 	if os.Getuid() != 0 {
-		w.Skip("SKIPPED: network namespaces need root; run this test as root to see a fleet over a broken network")
+		w.Skip("SKIPPED: network namespaces need root; run this test as root to see a cluster over a broken network")
 	}
 	n := &network{
 		world: w, prefix: fmt.Sprintf("millrace-%d-%d-", os.Getpid(), networks.Add(1)),
@@ -90,8 +88,7 @@ func newNetwork(w *world) *network {
 	return n
 }
 
-// probe sees whether there are namespaces, devices to stand between them, and
-// IPv6.
+// probe checks that namespaces and TUN devices work, and whether IPv6 does.
 func (n *network) probe() error {
 	name := n.prefix + "probe"
 	if err := try("ip", "netns", "add", name); err != nil {
@@ -114,20 +111,19 @@ func try(args ...string) error {
 	return nil
 }
 
-// openTUN makes the device eth0 of a namespace, of which this process is the
-// cable.
+// openTUN creates the device eth0 in a namespace, and returns this process's end of it.
 func openTUN(namespace string) (tun *os.File, err error) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		runtime.LockOSThread() // for good: the thread ends with this goroutine
+		runtime.LockOSThread() // never unlocked, so the thread ends with this goroutine
 		tun, err = openTUNHere("/run/netns/" + namespace)
 	}()
 	<-done
 	return tun, err
 }
 
-// openTUNHere moves the calling thread into a namespace, and makes the device.
+// openTUNHere moves the calling thread into a namespace, and creates the device.
 func openTUNHere(namespace string) (*os.File, error) {
 	ns, err := os.Open(namespace)
 	if err != nil {
@@ -152,7 +148,7 @@ func openTUNHere(namespace string) (*os.File, error) {
 	return os.NewFile(uintptr(fd), "tun"), nil
 }
 
-// host adds a host beside the others, and gives its address.
+// host adds a host to the shared subnet, and returns its address.
 func (n *network) host(name string) string {
 	n.Helper()
 	number := len(n.hosts) + 1
@@ -164,7 +160,7 @@ func (n *network) host(name string) string {
 	return address
 }
 
-// six is the IPv6 address of a host that is near; none where there is no IPv6.
+// six returns the IPv6 address of a host in the shared subnet. It is empty without IPv6.
 func (n *network) six(name string) string {
 	for a, h := range n.at {
 		if h.name == name && a.Is4() && n.hasSix {
@@ -174,7 +170,7 @@ func (n *network) six(name string) string {
 	return ""
 }
 
-// behind adds a host in a network of its own, and gives its address.
+// behind adds a host in its own subnet, and returns its address.
 func (n *network) behind(name string) string {
 	n.Helper()
 	address := fmt.Sprintf("10.%d.0.1", 78+len(n.hosts))
@@ -217,7 +213,7 @@ func (n *network) do(args ...string) {
 	}
 }
 
-// number gives a host an address.
+// number assigns an address to a host.
 func (n *network) number(name, address, bits string) {
 	n.Helper()
 	args := []string{"ip", "-n", n.prefix + name, "address", "add", address + "/" + bits, "dev", "eth0"}
@@ -231,7 +227,7 @@ func (n *network) number(name, address, bits string) {
 	n.at[a] = n.hosts[name]
 }
 
-// spoil makes a host's cable as bad as that from now on.
+// spoil applies a fault to a host's link.
 func (n *network) spoil(name string, w way, f fault) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -244,14 +240,14 @@ func (n *network) spoil(name string, w way, f fault) {
 	}
 }
 
-// part lets nothing pass between two hosts from now on.
+// part drops all further packets between two hosts.
 func (n *network) part(a, b string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.apart[[2]string{a, b}], n.apart[[2]string{b, a}] = true, true
 }
 
-// carry takes what a host sends to whom it is for.
+// carry forwards the packets that a host sends.
 func (n *network) carry(h *host) {
 	buffer := make([]byte, 1<<16)
 	for {
@@ -263,13 +259,13 @@ func (n *network) carry(h *host) {
 		if there, delay := n.route(h, data); there != nil {
 			select {
 			case there.arrive <- packet{data, time.Now().Add(delay)}:
-			default: // too many on the way
+			default: // the queue is full
 			}
 		}
 	}
 }
 
-// route says whom a packet is for and how long it takes; nobody if it is lost.
+// route returns a packet's destination and delay. The destination is nil if the packet is lost.
 func (n *network) route(h *host, data []byte) (*host, time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -280,7 +276,7 @@ func (n *network) route(h *host, data []byte) (*host, time.Duration) {
 	return there, h.from.delay + there.to.delay
 }
 
-// destination is where an IP packet goes.
+// destination returns an IP packet's destination address.
 func destination(data []byte) (a netip.Addr) {
 	switch {
 	case len(data) >= 20 && data[0]>>4 == 4:
@@ -291,7 +287,7 @@ func destination(data []byte) (a netip.Addr) {
 	return a
 }
 
-// deliver gives a host its packets when they are due, in their order.
+// deliver writes a host's packets to its device, in order, when they are due.
 func (h *host) deliver(over <-chan struct{}) {
 	for {
 		select {
@@ -305,17 +301,17 @@ func (h *host) deliver(over <-chan struct{}) {
 				case <-time.After(wait):
 				}
 			}
-			h.tun.Write(p.data) // which may be down already
+			h.tun.Write(p.data) // the device may already be down
 		}
 	}
 }
 
-// on is a program that runs a program on a host, as the same process.
+// on returns a wrapper script that execs a program in a host's namespace.
 func (n *network) on(host, program string) string {
 	n.Helper()
 	path := filepath.Join(n.path("on"), host)
 	text := fmt.Sprintf("#!/bin/sh\nexec ip netns exec %s%s %s \"$@\"\n", n.prefix, host, program)
-	syscall.ForkLock.RLock() // a child of another test that has it open for writing would make it busy
+	syscall.ForkLock.RLock() // prevents ETXTBSY: a child of another test could inherit the file while it is open for writing
 	defer syscall.ForkLock.RUnlock()
 	if err := errors.Join(os.MkdirAll(n.path("on"), 0o755), os.WriteFile(path, []byte(text), 0o755)); err != nil {
 		n.Fatal(err)

@@ -9,8 +9,7 @@ import (
 	"testing"
 )
 
-// A query that can't be run, or asks for more than its input, is refused before
-// any batch runs.
+// A query that is invalid, or reaches beyond its input, is refused before any batch runs.
 func TestQueriesThatAreRefused(t *testing.T) {
 	needSQL(t)
 	for query, said := range map[string][]string{
@@ -64,7 +63,7 @@ func TestQueriesThatAreRefused(t *testing.T) {
 	}
 }
 
-// What fails on some value names the value, the input and the place.
+// When a query fails on a value, the error names the value, the file and the position.
 func TestQueriesThatFailOnAValue(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"a.csv": "k,v\nx,1\n"})
@@ -73,7 +72,7 @@ func TestQueriesThatFailOnAValue(t *testing.T) {
 	w.fails(w.run("run", "--sql", "SELECT v + 9223372036854775807 AS s FROM input", "a.csv"), "Overflow", w.path("a.csv"))
 }
 
-// A query that needs more memory than there is spills, or says so.
+// A query that exceeds the memory limit spills to disk, or fails with a clear error.
 func TestLittleMemory(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"a.csv": "k,v\nx,1\n"})
@@ -117,7 +116,7 @@ func TestOutputFolders(t *testing.T) {
 	}
 }
 
-// A job that fails late leaves the folder's old content as it was.
+// A job that fails late leaves the output folder's old content unchanged.
 func TestOverwritingWaitsForSuccess(t *testing.T) {
 	w := parallel(t, map[string]string{"in/a.txt": "a\n", "in/b.txt": "b\n", "out/old.csv": "old\n", "out/_SUCCESS": ""})
 	w.fails(w.run("run", "--retries", "0", "--overwrite", "--output", "out", "--command", "grep a", "in"), "exited with status 1", "b.txt")

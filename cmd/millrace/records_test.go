@@ -10,11 +10,11 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// unsampled is how many good records stand before a bad one that no sample of the file
-// may show.
+// unsampled is the number of good records before a bad one. It keeps the bad record out of the file's
+// sample.
 const unsampled = 600_000
 
-// badRecord is a record that breaks a file's format, far behind its start.
+// badRecord is a malformed record far from the start of a file.
 type badRecord struct {
 	name, file string
 	record     string
@@ -40,7 +40,7 @@ var badRecords = []badRecord{
 	{"invalid UTF-8", "a.txt", "b\xff\n", "invalid UTF-8"},
 }
 
-// good is one good record of a file, and a query over it with its answer.
+// good returns a valid record for a file, a query over that file, and the query's answer.
 func good(file string, n int) (record, query, answer string) {
 	switch file {
 	case "a.csv":
@@ -51,8 +51,8 @@ func good(file string, n int) (record, query, answer string) {
 	return "a line\n", "SELECT count(*) AS n, max(line) AS m FROM input", fmt.Sprintf("n,m\n%d,a line\n", n)
 }
 
-// Each bad record fails the job with its place and reason, and is set aside where the
-// job says so: the answer is that of the others, and the exit status tells.
+// Each bad record fails the job, and the error has its position and the reason. With --max-bad, the record
+// is set aside, the result covers the other records, and the exit status is not 0.
 func TestBadRecords(t *testing.T) {
 	needSQL(t)
 	for _, c := range badRecords {
@@ -77,7 +77,7 @@ func TestBadRecords(t *testing.T) {
 	}
 }
 
-// A value of another type lies far behind every sample.
+// A value of another type appears long after the sampled rows.
 func TestAnotherTypeOnRowFiveMillion(t *testing.T) {
 	needSQL(t)
 	if !longtest.Full() {
@@ -93,7 +93,7 @@ func TestAnotherTypeOnRowFiveMillion(t *testing.T) {
 	w.done(w.run("run", "--sql", query, "--max-bad", "1", "--allow-bad", "a.csv"), "n,s\n5999999,5999999\n", "1 bad record was set aside", place)
 }
 
-// More bad records than the job may skip fail it, and several are shown.
+// A job fails if it has more bad records than --max-bad allows. The error shows several of them.
 func TestMoreBadRecordsThanAllowed(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"a.csv": "k,v\n" + strings.Repeat(strings.Repeat("x,1\n", 1000)+"bad\n", 9)})
@@ -102,7 +102,7 @@ func TestMoreBadRecordsThanAllowed(t *testing.T) {
 	w.want(w.run("run", "--max-bad", "9", "--sql", query, "a.csv"), 1, "n\n9000\n", "9 bad records were set aside")
 }
 
-// A command gets its lines as bytes, whatever they are.
+// A command gets its lines unchanged, whatever bytes they contain.
 func TestCommandsGetBytes(t *testing.T) {
 	text := "ok\n\xff\xfe\n\x00\x01\nragged,\"\n\r\r\n" + strings.Repeat("z", 1<<20) + "\nno end"
 	w := parallel(t, map[string]string{"a.txt": text, "b.csv": text})
@@ -111,14 +111,14 @@ func TestCommandsGetBytes(t *testing.T) {
 	w.done(w.run("run", "-q", "--batches", "3", "--command", "cat", "a.txt"), text)
 }
 
-// Go structs see bad records as SQL does.
+// Go functions with struct records find the same bad records as SQL.
 func TestBadRecordsOfFunctions(t *testing.T) {
-	needSQL(t) // it finds the columns of CSV
+	needSQL(t) // DuckDB detects the CSV columns
 	w := parallel(t, map[string]string{"a.jsonl": "{\"k\":\"x\",\"v\":1}\n{\"k\":\"y\",\n{\"k\":\"z\",\"v\":3}\n", "a.csv": "k,v\nx,1\ny,2,3\nz,3\n"})
 	w.program = functions
 	for file, place := range map[string]string{"a.jsonl": "a.jsonl at offset 16", "a.csv": "a.csv at offset 8"} {
 		run := func(more ...string) outcome {
-			if file == "a.csv" { // too short to find out
+			if file == "a.csv" { // too short for detection
 				more = append(more, "--csv-delimiter", ",", "--csv-header")
 			}
 			return w.run(append([]string{"run", "--function", "double", "--output-format", "csv", file}, more...)...)

@@ -70,7 +70,8 @@ func TestSourcesWithoutPermission(t *testing.T) {
 	w.done(run("open"), "a\n")
 }
 
-// asNobody drops root's rights, which no permission binds.
+// asNobody runs a command as the user nobody if the test runs as root, because root ignores file
+// permissions.
 func (w *world) asNobody(cmd *exec.Cmd) {
 	const nobody = 65534
 	for dir := w.dir; len(dir) > len(os.TempDir()); dir = filepath.Dir(dir) {
@@ -151,7 +152,7 @@ func TestRecordsOfSeveralLinesStayTogether(t *testing.T) {
 	w.done(w.run(run("--batches", "1", "--max-bad", "1", "--allow-bad", "--shell", "--command", "awk '/X/ { exit 1 } 1'", "a.fa")...), ">a\nAC\nGT\n>c\nA\nC\nG\n")
 }
 
-// A file that is not as it was planned is never read as if it were.
+// A file that has changed since planning is detected, and not read as if it were unchanged.
 func TestFilesThatChange(t *testing.T) {
 	long := strings.Repeat("x,1\n", 1000)
 	for how, change := range map[string]func(path string) error{
@@ -178,7 +179,7 @@ func TestFilesThatChange(t *testing.T) {
 				w.write("program", "#!/bin/sh\ncase \"$MILLRACE_FILE\" in *a.txt) echo ready >running; cat go;; esac\ncat >/dev/null\n")
 				cmd := w.command("run", "--slots", "1", "--retries", "0", "--format", "lines", "--command", "sh program", "a.txt", "b."+format)
 				go func() {
-					w.heard("running")
+					w.waitForReady("running")
 					if err := change(w.path("b." + format)); err != nil {
 						t.Error(err)
 					}
@@ -202,7 +203,7 @@ func appendTo(path, text string) error {
 	return err
 }
 
-// What DuckDB reads by itself is checked too, before and after.
+// Files that DuckDB reads directly are also checked for changes, before and after the read.
 func TestTablesThatChange(t *testing.T) {
 	needSQL(t)
 	for _, format := range []string{"csv", "parquet", "arrow"} {
@@ -222,7 +223,7 @@ func TestTablesThatChange(t *testing.T) {
 					t.Error(err)
 				}
 			})
-			cmd.Wait() // its status says how it ended
+			cmd.Wait() // ProcessState has the exit status
 			w.fails(outcome{"", said, cmd.ProcessState.ExitCode()}, "a."+format, "changed")
 		})
 	}
@@ -294,7 +295,7 @@ func TestTinyFiles(t *testing.T) {
 	w.done(w.run("run", "-q", "--batch-files", "500", "--command", "grep -c x", "--output", "out", "tiny"), "")
 }
 
-// A large file that is mostly a hole: nothing of it is kept.
+// A large sparse file is processed without being held in memory.
 func TestOneLargeFile(t *testing.T) {
 	if !longtest.Full() {
 		t.Skip("long")

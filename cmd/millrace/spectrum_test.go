@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/corpus"
 )
 
-// Awkward CSV files of others hold the records that their twins in JSON say.
+// Each CSV file of the csv-spectrum suite yields the records in its JSON twin.
 func TestCSVSpectrum(t *testing.T) {
 	needSQL(t)
 	folder := corpus.Path(t, "csv-spectrum")
@@ -41,8 +41,8 @@ func TestCSVSpectrum(t *testing.T) {
 	}
 }
 
-// twin is the records that a CSV file should hold: a list, or the only one. Some
-// copies of the files came without their carriage returns.
+// twin returns the expected records of a CSV file, from JSON that holds a list or a single record. Some
+// copies of the suite have lost their carriage returns.
 func twin(t *testing.T, file, path string) []map[string]any {
 	t.Helper()
 	text, err := os.ReadFile(path)
@@ -56,7 +56,7 @@ func twin(t *testing.T, file, path string) []map[string]any {
 	if !bytes.Contains(csv, []byte("\r")) {
 		text = bytes.ReplaceAll(text, []byte(`\r\n`), []byte(`\n`))
 	}
-	// This one tells another telephone number than its file holds.
+	// The JSON of this case has a different phone number than its CSV file.
 	text = bytes.ReplaceAll(text, []byte(`"Contact Phone Number": "1234567890"`), []byte(`"Contact Phone Number": "2095257564"`))
 	if text = bytes.TrimSpace(text); text[0] == '{' {
 		text = append(append([]byte("["), text...), ']')
@@ -84,8 +84,8 @@ func objects(t *testing.T, text string) []map[string]any {
 	}
 }
 
-// plain makes text of values: the twins know no other type, and an empty field
-// is no value.
+// plain converts all values to text, because the JSON twins have only strings. An empty field counts as
+// missing.
 func plain(records []map[string]any) []map[string]string {
 	all := make([]map[string]string, len(records))
 	for i, record := range records {

@@ -28,7 +28,7 @@ var (
 	strikes  = flag.Uint64("strikes", 1, "the seed of what is struck when")
 )
 
-// numbers produces numbered messages at a steady rate until ctx ends, and says how many.
+// numbers produces numbered messages at a steady rate until ctx ends, and returns their count.
 func numbers(ctx context.Context, t *testing.T, broker string) int {
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic("numbers"), kgo.AllowAutoTopicCreation(), kgo.AlwaysRetryEOF())
 	if err != nil {
@@ -53,8 +53,8 @@ func numbers(ctx context.Context, t *testing.T, broker string) int {
 	return n
 }
 
-// strike does something bad for a while, and mends it.
-func (c *cluster) strike(r *rand.Rand, kafka, postgres *testservers.Server, fresh int) string {
+// injectFault causes a random fault for a while, and then repairs it.
+func (c *cluster) injectFault(r *rand.Rand, kafka, postgres *testservers.Server, fresh int) string {
 	pause := time.Duration(r.IntN(2000)) * time.Millisecond
 	wait := func() { <-time.After(pause) }
 	names := make([]string, 0, len(c.members))
@@ -69,7 +69,7 @@ func (c *cluster) strike(r *rand.Rand, kafka, postgres *testservers.Server, fres
 	case 0:
 		c.members[name].kill()
 		delete(c.members, name)
-		c.start(fmt.Sprint("fresh", fresh), "--slots", "4") // a stream has a slot for ever
+		c.start(fmt.Sprint("fresh", fresh), "--slots", "4") // a stream keeps its slot until it ends
 		return "killed " + name
 	case 1:
 		c.signal(c.members[name].cmd, syscall.SIGSTOP)
@@ -79,7 +79,7 @@ func (c *cluster) strike(r *rand.Rand, kafka, postgres *testservers.Server, fres
 	case 2:
 		listen, gossip := c.server(), c.gossip()
 		c.coordinator.kill()
-		c.coordinator = c.boss(listen, gossip)
+		c.coordinator = c.startCoordinator(listen, gossip)
 		return "killed the coordinator"
 	}
 	server, what := kafka, "Kafka"
@@ -96,8 +96,8 @@ func (c *cluster) strike(r *rand.Rand, kafka, postgres *testservers.Server, fres
 	return fmt.Sprintf("killed %s for %v", what, pause)
 }
 
-// Whatever is killed or stopped, each message is in each sink once, and each window is told
-// once with all of its messages, except the late messages: a broker may be away for longer
+// While processes and servers are killed or suspended, each message reaches each sink exactly once. Each
+// window is emitted once, with all of its messages except the late ones: a broker may be down for longer
 // than a window waits.
 func TestStreamsAreExact(t *testing.T) {
 	needSQL(t)
@@ -132,7 +132,7 @@ func TestStreamsAreExact(t *testing.T) {
 	}
 	r := rand.New(rand.NewPCG(*strikes, 0))
 	for n := 0; ctx.Err() == nil; n++ {
-		t.Log(c.strike(r, kafka, postgres, n))
+		t.Log(c.injectFault(r, kafka, postgres, n))
 		select {
 		case <-time.After(time.Duration(r.IntN(2000)) * time.Millisecond):
 		case <-ctx.Done():
@@ -153,7 +153,7 @@ func TestStreamsAreExact(t *testing.T) {
 		}
 		return answer
 	}
-	comes := func(query, want string) { // as long as anything does: much may have gathered while servers were down
+	comes := func(query, want string) { // waits while there is progress: the backlog may be large after an outage
 		for last, since := "", time.Now(); last != want; <-time.After(100 * time.Millisecond) {
 			if now := asks(query); now != last {
 				last, since = now, time.Now()
@@ -168,7 +168,7 @@ func TestStreamsAreExact(t *testing.T) {
 	} {
 		comes(query, want)
 	}
-	c.eventually("all windows are told", func() bool {
+	c.eventually("all windows are emitted", func() bool {
 		job := &pb.Job{}
 		if err := protojson.Unmarshal([]byte(c.run("get", "--json", windows).stdout), job); err != nil {
 			return false
@@ -180,7 +180,7 @@ func TestStreamsAreExact(t *testing.T) {
 	copied(t, kafka.Address, n)
 }
 
-// serve starts a server for a test, which skips without it.
+// serve starts a server, or skips the test if the server is not installed.
 func serve(t *testing.T, start func() (*testservers.Server, error)) *testservers.Server {
 	t.Helper()
 	s, err := start()
@@ -194,7 +194,7 @@ func serve(t *testing.T, start func() (*testservers.Server, error)) *testservers
 	return s
 }
 
-// copied sees to it that a topic has each number once, for those who read what is committed.
+// copied checks that a reader of committed messages finds each number exactly once in a topic.
 func copied(t *testing.T, broker string, n int) {
 	t.Helper()
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.ConsumeTopics("copy"), kgo.FetchIsolationLevel(kgo.ReadCommitted()))

@@ -15,26 +15,25 @@ import (
 	"github.com/millrace/millrace/internal/store/storetest"
 )
 
-// These tests kill, stop and restart coordinators while a job runs, and see that it
-// is whole, that nothing ran twice, and that whoever waits for it hears of no error.
+// These tests kill, suspend and restart coordinators while a job runs. They check that the result is
+// complete, that no batch ran twice, and that the waiting client sees no error.
 
 var rounds = flag.Int("rounds", 2, "how often processes are killed in tests that do so again and again")
 
-// many is how many batches the jobs of these tests have.
+// many is the number of batches of each job in these tests.
 const many = 500
 
-// midway reports whether the job waits for the gate at this line. It waits at ten lines
-// in its middle.
+// midway reports whether the gate holds a line. It holds ten lines in the middle of the job.
 func midway(line string) bool {
 	n, _ := strconv.Atoi(line[len(line)-len("0000"):])
 	return n%(many/20) == 0 && many/4 <= n && n < many*3/4
 }
 
-// pair is a cluster with two coordinators, of which the one called coordinator leads.
+// pair is a cluster with two coordinators. The field coordinator is the leader.
 type pair struct {
 	*cluster
-	gate *gate
-	heir *process
+	gate    *gate
+	standby *process
 }
 
 func newPair(t *testing.T, workers int) *pair {
@@ -46,39 +45,39 @@ func (w *world) newPair(workers int, flags ...string) *pair {
 	w.Helper()
 	c, g := w.asking(workers, append(flags, "--lease", "10m")...)
 	g.holds = midway
-	ports, err := storetest.FreePorts(2) // where it can be started again
+	ports, err := storetest.FreePorts(2) // fixed ports, so that the coordinator can be restarted on them
 	if err != nil {
 		w.Fatal(err)
 	}
-	c.hears(c.coordinator, "this coordinator leads") // or the heir might win the first term
-	p := &pair{c, g, c.boss("127.0.0.1:"+ports[0], "127.0.0.1:"+ports[1], "--join", c.gossip())}
-	c.hears(p.heir, "another coordinator leads")
-	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server()+","+p.heir.said["listen"])
+	c.waitForLog(c.coordinator, "this coordinator leads") // otherwise the standby might win the first term
+	p := &pair{c, g, c.startCoordinator("127.0.0.1:"+ports[0], "127.0.0.1:"+ports[1], "--join", c.gossip())}
+	c.waitForLog(p.standby, "another coordinator leads")
+	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server()+","+p.standby.said["listen"])
 	return p
 }
 
-// succeeds waits until the heir leads. Who led before is the heir then.
+// succeeds waits until the standby leads, and then swaps the two coordinators' fields.
 func (p *pair) succeeds() {
 	p.Helper()
-	p.hears(p.heir, "this coordinator leads")
-	p.coordinator, p.heir = p.heir, p.coordinator
+	p.waitForLog(p.standby, "this coordinator leads")
+	p.coordinator, p.standby = p.standby, p.coordinator
 }
 
-// returns starts a coordinator again that has ended.
+// returns restarts a coordinator that has exited.
 func (p *pair) returns(old *process) *process {
 	p.Helper()
-	again := p.boss(old.said["listen"], old.said["gossip"], "--join", p.gossip())
-	p.hears(again, "another coordinator leads")
+	again := p.startCoordinator(old.said["listen"], old.said["gossip"], "--join", p.gossip())
+	p.waitForLog(again, "another coordinator leads")
 	return again
 }
 
-// longJob submits a job of many lines, and waits for its result.
+// longJob starts a client that submits a job of many lines and waits for its result.
 func (c *cluster) longJob(name string) *process {
 	c.Helper()
 	return c.spawn(c.program, "submit", "--wait", "-q", "--function", "ask", "--batch-records", "1", "--speculate=false", c.long(name))
 }
 
-// long makes a file of many lines.
+// long writes a file of many lines.
 func (c *cluster) long(name string) string {
 	c.Helper()
 	c.write(name+".txt", strings.Join(longLines(name), "\n")+"\n")
@@ -93,8 +92,7 @@ func longLines(name string) []string {
 	return lines
 }
 
-// whole checks that a job of many lines has all of them, and that whoever waited for
-// it heard of no error.
+// whole checks that the waiting client printed all lines, and no error.
 func (c *cluster) whole(waiting *process, name string) {
 	c.Helper()
 	text, err := io.ReadAll(waiting.out)
@@ -107,26 +105,26 @@ func (c *cluster) whole(waiting *process, name string) {
 	}
 }
 
-// What happens to coordinators while a job runs costs nothing of it.
+// A coordinator's failure loses none of a running job's work.
 func TestCoordinatorsFail(t *testing.T) {
-	for name, strike := range map[string]func(*pair){
+	for name, injectFault := range map[string]func(*pair){
 		"one is killed": func(p *pair) {
 			p.coordinator.kill()
-			p.gate.next().pass() // while nobody leads
+			p.gate.next().pass() // while there is no leader
 			p.succeeds()
 		},
 		"both are killed": func(p *pair) {
-			p.heir.kill()
+			p.standby.kill()
 			p.coordinator.kill()
-			p.coordinator = p.boss(p.server(), p.gossip())
-			p.hears(p.coordinator, "this coordinator leads")
+			p.coordinator = p.startCoordinator(p.server(), p.gossip())
+			p.waitForLog(p.coordinator, "this coordinator leads")
 		},
 		"one sleeps": func(p *pair) {
 			p.signal(p.coordinator.cmd, syscall.SIGSTOP)
 			p.succeeds()
 			p.gate.next().pass()
-			p.signal(p.heir.cmd, syscall.SIGCONT)
-			p.hears(p.heir, "another coordinator leads", p.server())
+			p.signal(p.standby.cmd, syscall.SIGCONT)
+			p.waitForLog(p.standby, "another coordinator leads", p.server())
 		},
 		"one after the other is restarted": func(p *pair) {
 			for range 2 {
@@ -134,7 +132,7 @@ func TestCoordinatorsFail(t *testing.T) {
 				p.signal(leaver.cmd, syscall.SIGTERM)
 				p.exits(leaver, 0)
 				p.succeeds()
-				p.heir = p.returns(leaver)
+				p.standby = p.returns(leaver)
 				p.gate.next().pass()
 			}
 		},
@@ -143,8 +141,8 @@ func TestCoordinatorsFail(t *testing.T) {
 			p := newPair(t, 3)
 			waiting := p.longJob("line")
 			held := p.gate.next()
-			p.run("list") // whose answer says that what was done is in the log: a slow disk is no fault here
-			strike(p)
+			p.run("list") // the answer proves that finished batches are in the log, so a slow disk can't fail the test
+			injectFault(p)
 			held.pass()
 			p.gate.opens()
 			p.whole(waiting, "line")
@@ -153,8 +151,7 @@ func TestCoordinatorsFail(t *testing.T) {
 	}
 }
 
-// A leader and a worker that are killed at once cost what the worker had not told, and
-// no more: nothing that was acknowledged runs again.
+// When the leader and a worker are killed together, only the worker's unacknowledged batches run again.
 func TestLeaderAndWorkerKilled(t *testing.T) {
 	for round := range *rounds {
 		t.Run(fmt.Sprint(round), func(t *testing.T) {
@@ -184,32 +181,32 @@ func TestLeaderAndWorkerKilled(t *testing.T) {
 	}
 }
 
-// While the server of the bucket is dead nothing is promised. When it is back, and the
-// leader dead, all goes on, and nothing has run twice.
+// The bucket's server dies, and then the leader. When the server is back, the job continues, and no batch
+// has run twice.
 func TestBucketFails(t *testing.T) {
 	server := storetest.NewServer(t, "s3")
 	t.Cleanup(func() { server.Close() })
 	w := parallel(t, nil)
 	w.env = append(w.env, server.Env()...)
 	p := w.newPair(3, "--store", server.URL())
-	for _, boss := range []*process{p.coordinator, p.heir} {
-		boss.sick = true
+	for _, each := range []*process{p.coordinator, p.standby} {
+		each.sick = true
 	}
 	waiting := p.longJob("line")
 	held := p.gate.next()
-	p.run("list") // answers when the plan is in the log; without that, the heir starts the job from its beginning
+	p.run("list") // answers when the plan is in the log; without that, the standby would start the job from its beginning
 	if err := server.Kill(); err != nil {
 		t.Fatal(err)
 	}
 	held.pass()
-	p.hears(p.coordinator, "the store fails")
+	p.waitForLog(p.coordinator, "the store fails")
 	if got := p.run("submit", "--server", p.server(), "--function", "same", p.long("other")); got.status != 1 || !strings.Contains(got.stderr, "store fails") {
 		t.Errorf("a job is submitted while the store fails: %+v", got)
 	}
 	if err := server.Start(); err != nil {
 		t.Fatal(err)
 	}
-	p.hears(p.coordinator, "the store works again")
+	p.waitForLog(p.coordinator, "the store works again")
 	p.gate.next().pass()
 	p.coordinator.kill()
 	p.succeeds()
@@ -218,7 +215,7 @@ func TestBucketFails(t *testing.T) {
 	p.gate.ran(longLines("line"))
 }
 
-// killAtOnce kills processes, and then waits for their ends.
+// killAtOnce kills all the processes, and then waits until they have exited.
 func killAtOnce(all ...*process) {
 	for _, p := range all {
 		p.cmd.Process.Kill()

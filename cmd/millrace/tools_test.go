@@ -38,8 +38,7 @@ func zstandard(t *testing.T, text string) string {
 	return string(z.EncodeAll([]byte(text), nil))
 }
 
-// convert writes the records of a file into another of the format that its name
-// says.
+// convert converts a file to the format that the new name's extension implies.
 func (w *world) convert(from, to string) {
 	w.Helper()
 	format := to[strings.LastIndexByte(to, '.')+1:]
@@ -53,7 +52,7 @@ func (w *world) convert(from, to string) {
 	w.done(w.finish(cmd), "")
 }
 
-// statistics is what --stats writes, as far as it is looked at.
+// statistics holds the fields of --stats that the tests check.
 type statistics struct {
 	State           string           `json:"state"`
 	RecordsIn       int64            `json:"records_in"`
@@ -75,8 +74,7 @@ func (w *world) stats(name string) statistics {
 	return s
 }
 
-// until reads to the end, and acts once a line holds some words. It returns all
-// that it read.
+// until reads all of in, and returns it. It calls act when a line first contains the words.
 func (w *world) until(in io.Reader, words string, act func()) string {
 	w.Helper()
 	var all strings.Builder

@@ -44,13 +44,13 @@ func TestUpgrade(t *testing.T) {
 	}
 	c.eventually("some batches are done", func() bool { return c.job(id).GetStats().GetBatchesDone() > 5 })
 
-	heir := c.boss("127.0.0.1:0", "127.0.0.1:0", "--join", c.gossip())
-	c.hears(heir, "another coordinator leads")
+	standby := c.startCoordinator("127.0.0.1:0", "127.0.0.1:0", "--join", c.gossip())
+	c.waitForLog(standby, "another coordinator leads")
 	if err := old.cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
-	c.hears(heir, "this coordinator leads")
-	c.coordinator = heir
+	c.waitForLog(standby, "this coordinator leads")
+	c.coordinator = standby
 	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server())
 	for _, name := range names {
 		c.attached(name) // the old workers serve the new coordinator

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// laptop is a machine with files that no worker sees.
+// laptop holds files that no worker can see.
 var laptop = map[string]string{
 	"laptop/data/country=AT/one.csv": "n,word\n1,a\n2,b\n",
 	"laptop/data/country=DE/two.csv": "n,word\n3,c\n",
@@ -27,14 +27,14 @@ var laptop = map[string]string{
 	"own/.keep":                      "",
 }
 
-// onLaptop is a command that its user runs there.
+// onLaptop returns a command that runs in the laptop's folder.
 func (w *world) onLaptop(args ...string) *exec.Cmd {
 	cmd := w.command(args...)
 	cmd.Dir = w.path("laptop")
 	return cmd
 }
 
-// laptopJobs are jobs over files of a laptop, as they run there and on workers.
+// laptopJobs returns jobs over the laptop's files. They can run locally and on a cluster.
 func (w *world) laptopJobs() [][]string {
 	w.Helper()
 	needSQL(w.T)
@@ -63,8 +63,7 @@ func (w *world) laptopJobs() [][]string {
 	return jobs
 }
 
-// sameAsThere checks that jobs whose files are uploaded have the results that they have
-// on the laptop.
+// sameAsThere checks that each job gives the same result with --upload as it does locally.
 func (c *cluster) sameAsThere(jobs [][]string) {
 	c.Helper()
 	for _, args := range jobs {
@@ -76,7 +75,7 @@ func (c *cluster) sameAsThere(jobs [][]string) {
 	}
 }
 
-// A job runs over files that only its submitter has as it runs on his machine.
+// A job over uploaded files gives the same result as on the submitter's machine.
 func TestUploads(t *testing.T) {
 	w := parallel(t, laptop)
 	jobs := w.laptopJobs()
@@ -104,7 +103,7 @@ func TestUploads(t *testing.T) {
 	c.eventually("the worker keeps its lock alone", func() bool { return len(c.find("temp-w1")) == 1 })
 }
 
-// Programs that a job brings run where every program may.
+// An uploaded program runs only on workers that allow all programs.
 func TestUploadedProgramsAreNotAllowedByName(t *testing.T) {
 	w := parallel(t, laptop)
 	c := w.newCluster(0)
@@ -116,8 +115,7 @@ func TestUploadedProgramsAreNotAllowedByName(t *testing.T) {
 	c.eventually("explain says what is missing", func() bool { return strings.Contains(c.run("explain", id).stdout, "command:*") })
 }
 
-// What was uploaded outlives the coordinator that took it, and an upload goes on with the
-// next one.
+// Uploaded files survive a failover, and an unfinished upload continues with the new leader.
 func TestUploadsOutliveCoordinators(t *testing.T) {
 	p := newPair(t, 2)
 	p.long("line")
@@ -135,9 +133,9 @@ func TestUploadsOutliveCoordinators(t *testing.T) {
 	}
 	p.whole(waiting, "line")
 
-	p.heir = p.boss("127.0.0.1:0", "127.0.0.1:0", "--join", p.gossip())
-	p.hears(p.heir, "another coordinator leads")
-	p.world.env = append(p.world.env, "MILLRACE_SERVER="+p.server()+","+p.heir.said["listen"])
+	p.standby = p.startCoordinator("127.0.0.1:0", "127.0.0.1:0", "--join", p.gossip())
+	p.waitForLog(p.standby, "another coordinator leads")
+	p.world.env = append(p.world.env, "MILLRACE_SERVER="+p.server()+","+p.standby.said["listen"])
 	p.write("large.txt", strings.Repeat("0123456789abcde\n", 8<<20)) // 128 MiB
 	large := p.spawn(p.program, "submit", "--upload", "--wait", "-q", "--sql", "SELECT count(*) AS n FROM input", "large.txt")
 	p.eventually("it uploads", func() bool { return strings.Contains(p.run("list").stdout, "uploading") || exited(large) })
@@ -158,11 +156,11 @@ func exited(p *process) bool {
 	}
 }
 
-// An upload that its user interrupts leaves nothing.
+// An interrupted upload leaves nothing behind.
 func TestInterruptedUpload(t *testing.T) {
 	w := parallel(t, map[string]string{"large.txt": ""})
 	c := w.newCluster(0)
-	if err := os.Truncate(c.path("large.txt"), 16<<30); err != nil { // of which the disk has nothing
+	if err := os.Truncate(c.path("large.txt"), 16<<30); err != nil { // a sparse file
 		t.Fatal(err)
 	}
 	p := c.spawn(c.program, "submit", "--upload", "--command", "cat", "large.txt")

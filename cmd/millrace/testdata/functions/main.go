@@ -20,8 +20,7 @@ type row struct {
 	V int64  `json:"v"`
 }
 
-// ask passes lines on, each once somebody has said so over a socket. It stops
-// when its batch does.
+// ask emits each line after the test's gate has let it pass. It stops when its batch is cancelled.
 func ask(ctx context.Context, in *worker.Input[string], emit func(string)) error {
 	for line := range in.All() {
 		if err := askFor(ctx, line); err != nil {

@@ -12,7 +12,7 @@ import (
 // workers on other machines: they don't find the store, and go through the coordinator.
 func (c *cluster) hideStore() {
 	c.Helper()
-	c.hears(c.coordinator, "this coordinator leads")
+	c.waitForLog(c.coordinator, "this coordinator leads")
 	if err := os.RemoveAll(c.path("store/probe")); err != nil {
 		c.Fatal(err)
 	}

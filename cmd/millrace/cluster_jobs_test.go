@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// sales are CSV files in which every batch differs.
+// sales returns CSV files in which every batch is different.
 func sales(files, rows int) map[string]string {
 	all := map[string]string{}
 	for i := range files {
@@ -23,9 +23,8 @@ func sales(files, rows int) map[string]string {
 	return all
 }
 
-// The same job gives the same bytes in one process and on a fleet, under a fixed
-// cut.
-func TestFleetAnswersAlike(t *testing.T) {
+// With a fixed batch size, a job gives the same bytes in one process and on a cluster.
+func TestClusterAnswersAlike(t *testing.T) {
 	needSQL(t)
 	files := sales(6, 2000)
 	files["group.yaml"] = `
@@ -71,8 +70,8 @@ stages:
 	}
 }
 
-// Files of a sink are the same, and are there at once.
-func TestFleetWritesFiles(t *testing.T) {
+// A cluster writes the same output files as one process, and they all appear at once.
+func TestClusterWritesFiles(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, sales(4, 500))
 	c := w.newCluster(3)
@@ -83,11 +82,11 @@ func TestFleetWritesFiles(t *testing.T) {
 		t.Errorf("here %.2000q, there %.2000q", here, there)
 	}
 	got := c.submit(append([]string{"-q", "--output", "there"}, args...)...)
-	w.fails(got, "there") // not twice in one folder
+	w.fails(got, "there") // the folder already has a result
 }
 
-// Many jobs at a time do not get into each other's way.
-func TestFleetRunsJobsTogether(t *testing.T) {
+// Concurrent jobs don't interfere with each other.
+func TestClusterRunsJobsTogether(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, sales(4, 500))
 	c := w.newCluster(2)
@@ -103,7 +102,7 @@ func TestFleetRunsJobsTogether(t *testing.T) {
 	}
 }
 
-// A small job beside a large one gets its turn long before that is done.
+// A small job finishes long before a large job that was submitted earlier.
 func TestSmallJobsNeedNotWait(t *testing.T) {
 	w := parallel(t, nil)
 	w.program = functions
@@ -121,7 +120,7 @@ func TestSmallJobsNeedNotWait(t *testing.T) {
 		if strings.HasPrefix(q.line, "small") {
 			break
 		}
-		if i >= 25 { // far more than wait at the worker
+		if i >= 25 { // far more than the worker has queued
 			t.Fatalf("the small job waits behind the large one: %s\n%+v\n%+v\n%s", q.line, c.run("explain", small), c.job(small), c.logs())
 		}
 	}
@@ -130,7 +129,7 @@ func TestSmallJobsNeedNotWait(t *testing.T) {
 	c.ends(large, "done")
 }
 
-// lines makes a file with so many lines, and returns its name.
+// lines writes a file with n lines, and returns its name.
 func (w *world) lines(name string, n int) string {
 	w.Helper()
 	w.write(name+".txt", strings.Join(numbered(name, n), "\n")+"\n")

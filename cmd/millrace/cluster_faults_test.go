@@ -12,8 +12,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// asking is a cluster of so many workers, w1 and so on, whose function `ask`
-// asks a gate, line by line.
+// asking starts a cluster with the given number of workers. Their function `ask` waits at a gate for each
+// line.
 func asking(t *testing.T, workers int, flags ...string) (*cluster, *gate) {
 	t.Helper()
 	return parallel(t, nil).asking(workers, flags...)
@@ -33,22 +33,21 @@ func (w *world) asking(workers int, flags ...string) (*cluster, *gate) {
 	return c, g
 }
 
-// asks submits a job that asks for each of so many lines, a batch each.
+// asks submits a job that runs `ask` over the given number of lines, one line per batch.
 func (c *cluster) asks(name string, lines int, flags ...string) string {
 	c.Helper()
 	return c.begin(append([]string{"--function", "ask", "--batch-records", "1", "--speculate=false", c.lines(name, lines)}, flags...)...)
 }
 
-// has checks that a job is done, with all of its lines once and in order.
+// has checks that a job is done, and that its result has each line once, in order.
 func (c *cluster) has(id, name string, lines int) {
 	c.Helper()
 	c.ends(id, "done")
 	c.done(c.run("result", id), strings.Join(numbered(name, lines), "\n")+"\n")
 }
 
-// What a killed worker held runs elsewhere long before its lease would have
-// ended: session and port are two witnesses. What it had finished does not run
-// again, however large its output is.
+// A killed worker's batches run elsewhere long before their leases expire, because its session and its
+// port are both closed. Its finished batches don't run again, however large their outputs are.
 func TestKilledWorker(t *testing.T) {
 	for name, padding := range map[string]int{"small outputs": 0, "large outputs": 100_000} {
 		t.Run(name, func(t *testing.T) {
@@ -81,7 +80,7 @@ func TestKilledWorker(t *testing.T) {
 	}
 }
 
-// A worker that comes while a job runs gets a part of it.
+// A worker that joins while a job runs gets some of its batches.
 func TestAddedWorker(t *testing.T) {
 	c, g := asking(t, 1)
 	id := c.asks("line", 6)
@@ -97,7 +96,7 @@ func TestAddedWorker(t *testing.T) {
 	c.has(id, "line", 6)
 }
 
-// A worker that is asked to stop finishes what it runs and takes nothing new.
+// After SIGTERM, a worker finishes its running batches and takes no new ones.
 func TestTerminatedWorker(t *testing.T) {
 	c, g := asking(t, 2)
 	id := c.asks("line", 8)
@@ -127,7 +126,7 @@ func TestTerminatedWorker(t *testing.T) {
 	}
 }
 
-// The second signal stops a worker at once, and what it held runs elsewhere.
+// A second signal stops a worker at once, and its batches run elsewhere.
 func TestTerminatedTwice(t *testing.T) {
 	c, g := asking(t, 1, "--lease", "10m")
 	id := c.asks("line", 2)
@@ -143,8 +142,7 @@ func TestTerminatedTwice(t *testing.T) {
 	g.ran(numbered("line", 2), held.line)
 }
 
-// Operators empty workers by name or label, give them no new leases, and give
-// them leases again.
+// Operators can drain, cordon and uncordon workers, by name or by label.
 func TestOperatorsEmptyWorkers(t *testing.T) {
 	c, g := asking(t, 1)
 	c.start("rack-1", "--label", "rack=7")
@@ -179,7 +177,7 @@ func TestOperatorsEmptyWorkers(t *testing.T) {
 	}
 }
 
-// A cordon goes by name, and outlives the process.
+// A cordon applies to the worker's name, so it survives a restart of the worker.
 func TestCordonOutlivesTheWorker(t *testing.T) {
 	c, _ := asking(t, 1)
 	c.run("cordon", "w1")
@@ -191,8 +189,8 @@ func TestCordonOutlivesTheWorker(t *testing.T) {
 	})
 }
 
-// A worker that sleeps for longer than its leases loses them, does no harm when
-// it wakes up, and goes on with new ones.
+// A worker that is suspended for longer than its leases loses them. When it resumes, it does no harm, and
+// takes new leases.
 func TestSleepingWorker(t *testing.T) {
 	c, g := asking(t, 2, "--lease", "5s", "--heartbeat", "100ms")
 	id := c.asks("line", 6)
@@ -205,7 +203,7 @@ func TestSleepingWorker(t *testing.T) {
 	c.signal(sleeper, syscall.SIGSTOP)
 	held["w2"].pass()
 	again := g.next()
-	for again.line != held["w1"].line { // others may come first
+	for again.line != held["w1"].line { // other lines may come first
 		again.pass()
 		again = g.next()
 	}
@@ -214,7 +212,7 @@ func TestSleepingWorker(t *testing.T) {
 	}
 	again.pass()
 	c.signal(sleeper, syscall.SIGCONT)
-	g.leaves(held["w1"]) // it is told that its lease is gone
+	g.leaves(held["w1"]) // it learns that its lease is gone
 	c.attached("w1")
 	g.opens()
 	c.has(id, "line", 6)
@@ -226,11 +224,10 @@ func TestSleepingWorker(t *testing.T) {
 	c.signal(c.members["w2"].cmd, syscall.SIGSTOP)
 	defer c.signal(c.members["w2"].cmd, syscall.SIGCONT)
 	more := c.asks("more", 2)
-	c.has(more, "more", 2) // by w1
+	c.has(more, "more", 2) // w1 has run it
 }
 
-// A worker that fails all that it gets is paused, and said to be; the job ends
-// well by others.
+// A worker that fails every batch is paused, and the reason is shown. Other workers finish the job.
 func TestWorkerThatFailsEverything(t *testing.T) {
 	c, g := asking(t, 2)
 	id := c.asks("line", 40)
@@ -250,14 +247,14 @@ func TestWorkerThatFailsEverything(t *testing.T) {
 	if w := c.worker("w1"); !strings.Contains(w.Reason, "failed") || !strings.Contains(w.Reason, "disk was full") || strings.Contains(w.Reason, "secret") {
 		t.Errorf("%+v", w)
 	}
-	c.hears(c.members["w1"], "full disk", "secret.txt")
-	c.hears(c.members["w1"], "this worker is quarantined", "secret.txt")
-	c.hears(c.coordinator, "worker has a full disk", "w1")
+	c.waitForLog(c.members["w1"], "full disk", "secret.txt")
+	c.waitForLog(c.members["w1"], "this worker is quarantined", "secret.txt")
+	c.waitForLog(c.coordinator, "worker has a full disk", "w1")
 	g.opens()
 	c.has(id, "line", 40)
 }
 
-// A worker that lacks a program leaves it to others, and nothing is spent.
+// A worker that lacks the job's program leaves the batches to other workers. This uses up no attempts.
 func TestWorkerWithoutTheProgram(t *testing.T) {
 	files, want := map[string]string{}, ""
 	for i := range 30 {
@@ -276,9 +273,8 @@ func TestWorkerWithoutTheProgram(t *testing.T) {
 	}
 }
 
-// A coordinator that is killed and started again goes on where it was: with the jobs
-// that had ended, with the one that runs and what the workers hold of it, with keys
-// and cordons.
+// A coordinator that is killed and restarted keeps its state: ended jobs, the running job with its leases,
+// keys, and cordons.
 func TestCoordinatorRestarts(t *testing.T) {
 	c, g := asking(t, 3)
 	c.done(outcome{status: c.run("cordon", "w3").status}, "")
@@ -286,10 +282,10 @@ func TestCoordinatorRestarts(t *testing.T) {
 	c.ends(ended, "done")
 	running := c.asks("line", 6)
 	held := []*question{g.next(), g.next()}
-	c.job(running) // whose answer says that its plan is in the log
+	c.job(running) // the answer proves that the plan is in the log
 	c.coordinator.kill()
-	held[0].pass() // while nobody leads
-	c.coordinator = c.boss(c.server(), c.gossip())
+	held[0].pass() // while there is no leader
+	c.coordinator = c.startCoordinator(c.server(), c.gossip())
 	c.attached("w1")
 	c.attached("w2")
 	held[1].pass()
@@ -303,15 +299,15 @@ func TestCoordinatorRestarts(t *testing.T) {
 	c.eventually("w3 is still cordoned", func() bool { return c.workerState("w3") == "cordoned" })
 }
 
-// The coordinator comes back elsewhere with its store, and is found.
+// The coordinator restarts at another address with the same store, and the workers find it.
 func TestCoordinatorMoves(t *testing.T) {
 	c, g := asking(t, 1)
 	id := c.asks("line", 3)
 	held := g.next()
-	c.job(id) // whose answer says that its plan is in the log
+	c.job(id) // the answer proves that the plan is in the log
 	gossip := c.gossip()
 	c.coordinator.kill()
-	c.coordinator = c.boss("127.0.0.1:0", gossip)
+	c.coordinator = c.startCoordinator("127.0.0.1:0", gossip)
 	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server())
 	c.attached("w1")
 	held.pass()
@@ -320,7 +316,7 @@ func TestCoordinatorMoves(t *testing.T) {
 	g.ran(numbered("line", 3))
 }
 
-// Two processes of one name: the second is refused, and both are named.
+// A second worker with the same name is refused. The error names both processes.
 func TestTwoOfOneName(t *testing.T) {
 	c, g := asking(t, 1)
 	twin := c.startProgram(functions, "w1")
@@ -330,7 +326,7 @@ func TestTwoOfOneName(t *testing.T) {
 	c.has(c.asks("line", 3), "line", 3)
 }
 
-// A worker that is killed and started again under its name is no conflict.
+// A worker that is killed can restart under the same name without a conflict.
 func TestRestartedWorker(t *testing.T) {
 	c, g := asking(t, 1, "--lease", "10m")
 	id := c.asks("line", 3)

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// A result is read as often as wanted, and is gone when its time is over.
+// A kept result can be read repeatedly, and is deleted when its keep time ends.
 func TestKeptResult(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, sales(3, 400))
@@ -31,7 +31,7 @@ func TestKeptResult(t *testing.T) {
 	c.eventually("the job is forgotten", func() bool { return c.run("get", short).status == 1 })
 }
 
-// A result outlives all workers that made it, however large it is.
+// A result of any size outlives the workers that produced it.
 func TestResultOutlivesItsWorkers(t *testing.T) {
 	w := parallel(t, nil)
 	w.program = functions
@@ -49,7 +49,7 @@ func TestResultOutlivesItsWorkers(t *testing.T) {
 	}
 }
 
-// What a dead worker has done is there for the next stage.
+// A dead worker's outputs are still available to the next stage.
 func TestNextStageOutlivesWorkers(t *testing.T) {
 	c, g := asking(t, 2, "--lease", "10m")
 	id := c.begin("--function", "count", "--batch-records", "1", c.lines("line", 6))
@@ -69,8 +69,7 @@ func TestNextStageOutlivesWorkers(t *testing.T) {
 	g.ran(numbered("line", 6), lost.line)
 }
 
-// Results that are streamed while the job runs, to a reader that is slow and one
-// that goes away.
+// A result is streamed while the job runs, to a slow reader and to a reader that disconnects.
 func TestStreamedResult(t *testing.T) {
 	w := parallel(t, nil)
 	w.program = functions
@@ -83,7 +82,7 @@ func TestStreamedResult(t *testing.T) {
 	}
 }
 
-// Many outputs are read as one.
+// The outputs of many workers are read as one result.
 func TestManyOutputsOnManyWorkers(t *testing.T) {
 	w := parallel(t, nil)
 	w.program = functions
@@ -97,7 +96,7 @@ func TestManyOutputsOnManyWorkers(t *testing.T) {
 	}
 }
 
-// The same key is the same job.
+// Submitting the same key again returns the same job.
 func TestSubmittedTwice(t *testing.T) {
 	w := parallel(t, nil)
 	w.program = functions

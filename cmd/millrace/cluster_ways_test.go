@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// Names are looked up, and IPv6 is as good as IPv4.
+// Host names and IPv6 addresses work like IPv4 addresses.
 func TestAddresses(t *testing.T) {
 	t.Run("a name", func(t *testing.T) {
 		w := parallel(t, nil)
@@ -57,7 +57,7 @@ func TestKilledWorkerOfAFileJob(t *testing.T) {
 	for q := g.next(); q.worker != "w2"; q = g.next() {
 		q.pass()
 	}
-	c.members["w2"].kill() // with a file done, and one begun
+	c.members["w2"].kill() // it has finished one file, and started another
 	held["w1"].pass()
 	held["w3"].pass()
 	g.opens()
@@ -67,7 +67,7 @@ func TestKilledWorkerOfAFileJob(t *testing.T) {
 	}
 }
 
-// An output file that is gone before all are put in place fails the job, and none is.
+// If an output file disappears before the commit, the job fails and publishes no file.
 func TestLostOutputFile(t *testing.T) {
 	c, g := asking(t, 1)
 	id := c.begin("--function", "ask", "--batch-records", "1", "--output", "out", c.lines("line", 2))
@@ -92,8 +92,7 @@ func TestLostOutputFile(t *testing.T) {
 	}
 }
 
-// Jobs are paused, resumed and cancelled, and the client's going away is none of
-// their business.
+// Jobs can be paused, resumed and cancelled. A client's exit doesn't affect them.
 func TestJobsUnderControl(t *testing.T) {
 	c, g := asking(t, 1)
 	id := c.asks("line", 3)
@@ -117,8 +116,8 @@ func TestJobsUnderControl(t *testing.T) {
 	c.has(id, "mine", 9)
 }
 
-// A key of gossip is changed while all go on: the new one is added, then put
-// first, then alone.
+// The gossip key is rotated while the cluster runs: the new key is added, then moved to the front, and
+// then the old key is removed.
 func TestGossipKeysRotate(t *testing.T) {
 	c := secured(t)
 	old := strings.TrimSpace(c.read("pki/gossip.key"))
@@ -133,7 +132,7 @@ func TestGossipKeysRotate(t *testing.T) {
 	}
 	for i, keys := range []string{old + "\n" + fresh, fresh + "\n" + old, fresh} {
 		c.write("pki/next.key", keys+"\n")
-		if err := os.Rename(c.path("pki/next.key"), c.path("pki/gossip.key")); err != nil { // nobody reads half of it
+		if err := os.Rename(c.path("pki/next.key"), c.path("pki/gossip.key")); err != nil { // a rename, so that no process reads half of the file
 			t.Fatal(err)
 		}
 		for name, p := range map[string]*process{"the coordinator": c.coordinator, "w1": c.members["w1"]} {

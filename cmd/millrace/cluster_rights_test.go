@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// A job that needs a function which no worker has waits and says so, until a
-// program of somebody's own joins that has it.
+// A job waits, and shows why, while no worker has its function. It runs when a worker with the function
+// joins.
 func TestMissingFunctionIsAwaited(t *testing.T) {
 	w := parallel(t, nil)
 	c := w.newCluster(1)
@@ -26,7 +26,7 @@ func TestMissingFunctionIsAwaited(t *testing.T) {
 	c.has(id, "line", 4)
 }
 
-// Jobs wait for workers with their labels.
+// A job waits for workers that have its labels.
 func TestLabels(t *testing.T) {
 	w := parallel(t, nil)
 	w.program = functions
@@ -44,7 +44,7 @@ func TestLabels(t *testing.T) {
 	}
 }
 
-// Workers run the programs that they were told to allow, and no others.
+// Workers run only the programs that --allow-command names.
 func TestAllowedPrograms(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "a\nb\n"})
 	c := w.newCluster(0)
@@ -65,7 +65,7 @@ func TestAllowedPrograms(t *testing.T) {
 	c.done(c.run("result", id), "a\nb\n")
 }
 
-// Workers read and write below their data roots, whatever a job says.
+// Workers read and write only below their data roots, whatever paths a job names.
 func TestDataRoots(t *testing.T) {
 	w := parallel(t, map[string]string{
 		"data/a.txt": "a\n", "secret/s.txt": "secret\n", "data-too/b.txt": "b\n",
@@ -97,8 +97,8 @@ func TestDataRoots(t *testing.T) {
 	c.done(c.submit("-q", "--function", "same", "--output", "data/out", "data/a.txt"), "")
 }
 
-// A worker that does not see a file leaves it to one that does; where none does,
-// the job fails and names the file and the workers.
+// A worker that can't see a file leaves the batch to one that can. If no worker can, the job fails, and
+// the error names the file and the workers.
 func TestFilesThatNotAllSee(t *testing.T) {
 	w := parallel(t, map[string]string{"one/a.txt": "a\n", "two/b.txt": "b\n"})
 	w.program = functions
@@ -117,7 +117,7 @@ func TestFilesThatNotAllSee(t *testing.T) {
 	}
 }
 
-// Nobody's jobs take more slots than his quota.
+// A user's jobs take no more slots than the user's quota.
 func TestQuotas(t *testing.T) {
 	c, g := asking(t, 3, "--quota", "anna=1", "--quota", "*=2")
 	anna := c.asks("anna", 4, "--user", "anna")
@@ -147,7 +147,7 @@ func TestQuotas(t *testing.T) {
 	}
 }
 
-// Beyond loopback nothing is open to everybody by accident.
+// A process refuses to listen beyond loopback without security, unless it gets --insecure.
 func TestExposure(t *testing.T) {
 	w := parallel(t, nil)
 	for _, args := range [][]string{

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// secured is a cluster with certificates and a gossip key, with one worker, and flags of its coordinator.
+// secured starts a cluster with TLS, a gossip key and one worker. The flags are the coordinator's.
 func secured(t *testing.T, flags ...string) *cluster {
 	t.Helper()
 	w := parallel(t, nil)
@@ -24,7 +24,7 @@ func secured(t *testing.T, flags ...string) *cluster {
 	return c
 }
 
-// certificate are the flags of somebody in the cluster.
+// certificate returns the TLS and gossip flags for a cluster member with a role.
 func certificate(role string) []string {
 	return append(asClient(role), "--gossip-key-file", "pki/gossip.key")
 }
@@ -33,13 +33,13 @@ func asClient(role string) []string {
 	return []string{"--tls-ca", "pki/ca.crt", "--tls-cert", "pki/" + role + ".crt", "--tls-key", "pki/" + role + ".key"}
 }
 
-// as runs a client's command with somebody's certificate.
+// as runs a client's command with the certificate of a role.
 func (c *cluster) as(role, command string, args ...string) outcome {
 	c.Helper()
 	return c.run(append(append([]string{command}, asClient(role)...), args...)...)
 }
 
-// Certificates say who may do what.
+// A certificate's role decides which calls are allowed.
 func TestRolesByCertificate(t *testing.T) {
 	c := secured(t)
 	name := c.lines("line", 10)
@@ -63,7 +63,7 @@ func TestRolesByCertificate(t *testing.T) {
 	c.exits(c.members["w1"], 0)
 }
 
-// Those who may submit jobs read their results.
+// A role that may submit jobs may also read their results.
 func TestSecuredResults(t *testing.T) {
 	c := secured(t)
 	name := c.lines("line", 60000)
@@ -76,7 +76,7 @@ func TestSecuredResults(t *testing.T) {
 	}
 }
 
-// Another authority's certificates are worth nothing here.
+// Certificates from another CA are refused.
 func TestStrangersCertificates(t *testing.T) {
 	c := secured(t)
 	if got := c.run("certs", "other"); got.status != 0 {

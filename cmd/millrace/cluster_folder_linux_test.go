@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// apart starts a worker that has a folder of its own in the place of one that the
-// others share: a share that is not mounted there.
+// apart starts a worker that sees its own folder at the path of the shared one, as if the share were not
+// mounted on its machine.
 func (c *cluster) apart(name, shared, own string) {
 	c.Helper()
 	if out, err := exec.Command("unshare", "-m", "true").CombinedOutput(); err != nil {
@@ -19,7 +19,7 @@ func (c *cluster) apart(name, shared, own string) {
 	script := c.path(name + ".sh")
 	text := fmt.Sprintf("#!/bin/sh\nexec unshare -m sh -c 'mount --bind \"$1\" \"$2\" && shift 2 && exec \"$@\"' sh '%s' '%s' '%s' \"$@\"\n",
 		c.path(own), c.path(shared), c.program)
-	syscall.ForkLock.RLock() // a child of another test that has it open for writing would make it busy
+	syscall.ForkLock.RLock() // prevents ETXTBSY: a child of another test could inherit the file while it is open for writing
 	err := os.WriteFile(script, []byte(text), 0o755)
 	syscall.ForkLock.RUnlock()
 	if err != nil {
@@ -29,8 +29,8 @@ func (c *cluster) apart(name, shared, own string) {
 	c.attached(name)
 }
 
-// A worker that has another folder by the name of the output folder writes nothing
-// of the job, and that is told.
+// A worker that sees a different folder at the output path writes none of the job's files, and this is
+// reported.
 func TestWorkerWithAnotherFolder(t *testing.T) {
 	w := parallel(t, map[string]string{"share/.keep": "", "own/.keep": ""})
 	w.program = functions
@@ -41,7 +41,7 @@ func TestWorkerWithAnotherFolder(t *testing.T) {
 	id := c.begin("--function", "ask", "--batch-records", "1", "--output", "share/out", c.lines("in", 3))
 	held := g.next()
 	c.apart("q", "share", "own")
-	c.eventually("it is told", func() bool {
+	c.eventually("the wrong folder is reported", func() bool {
 		got := c.run("get", id)
 		return strings.Contains(got.stdout+got.stderr, "worker q gets no batches of this job: this worker does not see the marker")
 	})
@@ -62,7 +62,7 @@ func TestWorkerWithoutTheStore(t *testing.T) {
 	w.program = functions
 	c := w.newCluster(0)
 	c.apart("far", "store", "own")
-	c.hears(c.members["far"], "outputs go through the coordinator")
+	c.waitForLog(c.members["far"], "outputs go through the coordinator")
 	name := c.lines("line", 300000)
 	first := c.begin("--function", "same", "--batches", "3", name)
 	c.ends(first, "done")
@@ -79,13 +79,13 @@ func TestWorkerWithoutTheStore(t *testing.T) {
 	}
 }
 
-// Such a worker gets files through the coordinator, too, that clients upload.
+// A worker that does not see the store also gets uploaded files through the coordinator.
 func TestUploadsWithoutTheStore(t *testing.T) {
 	w := parallel(t, laptop)
 	jobs := w.laptopJobs()
 	c := w.newCluster(0)
 	c.apart("far", "store", "own")
-	c.hears(c.members["far"], "outputs go through the coordinator")
+	c.waitForLog(c.members["far"], "outputs go through the coordinator")
 	c.sameAsThere(jobs)
 	c.eventually("the worker keeps its lock alone", func() bool { return len(c.find("temp-far")) == 1 })
 }

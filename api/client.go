@@ -9,9 +9,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// MaxMessageBytes limits a message between a client and a coordinator. The largest messages
-// are plans with many files.
-const MaxMessageBytes = 64 << 20
+const (
+	// MaxMessageBytes limits an answer of a coordinator, and a request that is sent in pieces. The
+	// largest are jobs and plans with many files.
+	MaxMessageBytes = 64 << 20
+	// MaxPieceBytes limits the data in one request to a coordinator.
+	MaxPieceBytes = 1 << 20
+)
 
 // Client submits and watches jobs. Every error that it returns is an *Error. It is safe for
 // concurrent use.

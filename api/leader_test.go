@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -62,6 +63,22 @@ func (o *member) SubmitJob(_ context.Context, r *pb.SubmitJobRequest) (*pb.Submi
 		return nil, status.Error(codes.Unavailable, "killed")
 	}
 	return &pb.SubmitJobResponse{Job: &pb.Job{Id: o.address}}, nil
+}
+
+func (o *member) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) error {
+	var joined []byte
+	for piece, err := stream.Recv(); err == nil; piece, err = stream.Recv() {
+		joined = append(joined, piece.GetData()...)
+	}
+	r := &pb.SubmitJobRequest{}
+	if err := proto.Unmarshal(joined, r); err != nil {
+		return err
+	}
+	response, err := o.SubmitJob(stream.Context(), r)
+	if err != nil {
+		return err
+	}
+	return stream.SendAndClose(&pb.SubmitLargeJobResponse{Job: response.GetJob()})
 }
 
 func (o *member) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
@@ -197,4 +214,14 @@ func TestResultResumes(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestALargeSubmissionFollowsAFailover(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &cluster{leader: "c", lostResponses: 1}
+		job, err := s.client(t, twoAddresses).Submit(t.Context(), &pb.JobSpec{Name: string(make([]byte, 5<<20))}, "")
+		if err != nil || job.GetId() != "b" || len(s.keys) != 2 || s.keys[0] != s.keys[1] {
+			t.Errorf("got %v, %v after the keys %q, want b's job after the same key twice", job, err, s.keys)
+		}
+	})
 }

@@ -3,10 +3,12 @@ package api
 import (
 	"context"
 	"crypto/rand"
+	"slices"
 	"time"
 
 	"go.opentelemetry.io/otel/propagation"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -71,8 +73,48 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 	if request.Key == "" {
 		request.Key, request.TemporaryKey = rand.Text(), true
 	}
+	if proto.Size(request) > maxSmallSubmission {
+		job, err := c.submitLarge(traced(ctx), request)
+		return job, clientError(err)
+	}
 	response, err := c.jobs.SubmitJob(traced(ctx), request)
 	return response.GetJob(), clientError(err)
+}
+
+// maxSmallSubmission is the largest request for SubmitJob, in bytes. A valid job of this size stays
+// below that call's limit on list entries.
+const maxSmallSubmission = 64 << 10
+
+// submitLarge sends a request in pieces. It retries as a unary call does.
+func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) (*pb.Job, error) {
+	encoded, err := proto.Marshal(request)
+	if err != nil {
+		return nil, Errorf(Invalid, "encode the job: %v", err)
+	}
+	var r backoff
+	for until := time.Now().Add(callRetryTimeout); ; {
+		job, err := c.sendPieces(ctx, encoded)
+		if err == nil || time.Now().After(until) || !c.shouldReconnect(ctx, err, false, &r) {
+			return job, err
+		}
+	}
+}
+
+// sendPieces makes one call of SubmitLargeJob.
+func (c *Client) sendPieces(ctx context.Context, encoded []byte) (*pb.Job, error) {
+	stream, err := c.jobs.SubmitLargeJob(ctx)
+	if err != nil {
+		return nil, err
+	}
+	err = stream.Send(&pb.SubmitLargeJobRequest{SizeBytes: int64(len(encoded))})
+	for piece := range slices.Chunk(encoded, MaxPieceBytes) {
+		if err != nil {
+			break // CloseAndRecv returns the cause
+		}
+		err = stream.Send(&pb.SubmitLargeJobRequest{Data: piece})
+	}
+	response, err := stream.CloseAndRecv()
+	return response.GetJob(), err
 }
 
 // traced adds the trace context of ctx to the call's metadata, so that the job joins the

@@ -86,7 +86,7 @@ type Config struct {
 	Access Access
 
 	// MaxMemory is the memory for callers, in bytes: 1 GiB. Open calls, large messages, job
-	// definitions and results in transit get a quarter each.
+	// definitions and results in transit get a quarter each. Requests being read get an eighth on top.
 	MaxMemory int64
 	// MaxJobs limits the unfinished jobs: 20,000. A user may have only as many as remain free.
 	MaxJobs int

@@ -25,7 +25,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/flight"
-	"github.com/millrace/millrace/coordinator/raw"
 	"github.com/millrace/millrace/internal/store/filelist"
 	"github.com/millrace/millrace/internal/store/overflow"
 	"github.com/millrace/millrace/internal/store/remote"
@@ -126,7 +125,7 @@ const (
 	streamWindow = 256 << 10
 	// connWindow is the same for all streams of a connection.
 	connWindow = 16 << 20
-	// maxSentBytes limits a message to a peer. An older worker gets a large lease whole.
+	// maxSentBytes limits a message to a peer. A large lease goes whole while the store fails.
 	maxSentBytes = 1 << 30
 	// maxHeaders is how long the headers of a call may be, in bytes.
 	maxHeaders = 16 << 10
@@ -136,13 +135,11 @@ const (
 )
 
 // ServerOptions returns the options that this coordinator's gRPC server needs: admission control,
-// the codec, message sizes, windows and keepalive.
+// message sizes, windows and keepalive.
 func (c *Coordinator) ServerOptions() []grpc.ServerOption {
 	return append(c.admit.Options(),
-		grpc.ForceServerCodecV2(raw.Codec()),
 		grpc.NumStreamWorkers(streamWorkers),
 		grpc.MaxHeaderListSize(maxHeaders),
-		grpc.MaxRecvMsgSize(api.MaxMessageBytes),
 		grpc.MaxSendMsgSize(maxSentBytes),
 		grpc.InitialWindowSize(streamWindow),
 		grpc.InitialConnWindowSize(connWindow),

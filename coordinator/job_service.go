@@ -85,6 +85,17 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	return response, err
 }
 
+// SubmitLargeJob adds a job whose request arrives in pieces.
+func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) error {
+	return s.c.admit.WithSubmission(stream, func(r *pb.SubmitJobRequest) error {
+		response, err := s.SubmitJob(stream.Context(), r)
+		if err != nil {
+			return err
+		}
+		return stream.SendAndClose(&pb.SubmitLargeJobResponse{Job: response.GetJob(), Existed: response.GetExisted()})
+	})
+}
+
 // submit adds a job to the ledger. Fits means that the store has room for it.
 func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, fits bool) (*pb.SubmitJobResponse, error) {
 	return ask(ctx, l, func() (*pb.SubmitJobResponse, error) {

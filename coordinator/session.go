@@ -10,6 +10,7 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
@@ -87,9 +88,33 @@ type sessionStream interface {
 	Send(*pb.SessionResponse) error
 }
 
+// receiveWhole returns a worker's next request, and joins it if it comes in pieces.
+func receiveWhole(stream sessionStream) (*pb.SessionRequest, error) {
+	var joined []byte
+	for {
+		m, err := stream.Recv()
+		switch {
+		case err != nil || joined == nil && len(m.GetPiece()) == 0:
+			return m, err
+		case len(m.GetPiece()) == 0:
+			return nil, api.Errorf(api.Invalid, "the worker sent a request between the pieces of another one")
+		case len(joined)+len(m.GetPiece()) > api.MaxMessageBytes:
+			return nil, api.Errorf(api.Full, "the worker sent a request of more than %d bytes", api.MaxMessageBytes)
+		}
+		if joined = append(joined, m.GetPiece()...); m.GetLastPiece() {
+			break
+		}
+	}
+	whole := &pb.SessionRequest{}
+	if err := proto.Unmarshal(joined, whole); err != nil {
+		return nil, api.Errorf(api.Internal, "decode the pieces of a worker's request: %v", err)
+	}
+	return whole, nil
+}
+
 // session serves one worker from its attach to its end.
 func (l *leader) session(ctx context.Context, stream sessionStream) error {
-	first, err := stream.Recv()
+	first, err := receiveWhole(stream)
 	if err != nil {
 		return err
 	}
@@ -125,7 +150,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 // readSession receives a worker's messages.
 func (l *leader) readSession(ctx context.Context, s *session, stream sessionStream) error {
 	for {
-		request, err := stream.Recv()
+		request, err := receiveWhole(stream)
 		if errors.Is(err, io.EOF) {
 			return nil
 		}

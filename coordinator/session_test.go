@@ -2,12 +2,14 @@ package coordinator
 
 import (
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	reflectionpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -241,3 +243,37 @@ func TestJobEndGoesOnlyToWorkersWithItsData(t *testing.T) {
 		}
 	})
 }
+
+func TestALargePlanArrivesInPieces(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		job, f := w.submit(""), w.attachWithCredit()
+		o := outcome(f.grant(), "")
+		o.Plan = planOf(1)
+		o.Plan.Stages[0].Reason = strings.Repeat("r", 5<<20) // more than gRPC reads at once
+		encoded, err := proto.Marshal(&pb.SessionRequest{Outcomes: []*pb.Outcome{o}})
+		w.must(err)
+		for piece := range slices.Chunk(encoded, api.MaxPieceBytes) {
+			f.send(&pb.SessionRequest{Piece: piece, LastPiece: len(piece) < api.MaxPieceBytes})
+		}
+		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_RUNNING)
+
+		f.send(&pb.SessionRequest{Piece: encoded[:1]})
+		f.credit(1)
+		w.wantError("a request between pieces", f.ended(), api.Invalid)
+	})
+}
+
+func TestPiecesAreLimited(t *testing.T) {
+	piece := &pb.SessionRequest{Piece: make([]byte, api.MaxPieceBytes)}
+	if _, err := receiveWhole(repeating{request: piece}); err == nil || api.CodeOf(err) != api.Full {
+		t.Errorf("endless pieces: got %v, want Full", err)
+	}
+}
+
+// repeating is a session whose worker sends one request again and again.
+type repeating struct {
+	sessionStream
+	request *pb.SessionRequest
+}
+
+func (r repeating) Recv() (*pb.SessionRequest, error) { return r.request, nil }

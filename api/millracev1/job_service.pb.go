@@ -772,6 +772,116 @@ func (x *SubmitJobResponse) GetExisted() bool {
 	return false
 }
 
+// SubmitLargeJobRequest is a piece of an encoded SubmitJobRequest.
+type SubmitLargeJobRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The size of all pieces together; in the first message, which has no data.
+	SizeBytes int64 `protobuf:"varint,1,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
+	// The next bytes, at most 1 MiB.
+	Data          []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubmitLargeJobRequest) Reset() {
+	*x = SubmitLargeJobRequest{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubmitLargeJobRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubmitLargeJobRequest) ProtoMessage() {}
+
+func (x *SubmitLargeJobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubmitLargeJobRequest.ProtoReflect.Descriptor instead.
+func (*SubmitLargeJobRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *SubmitLargeJobRequest) GetSizeBytes() int64 {
+	if x != nil {
+		return x.SizeBytes
+	}
+	return 0
+}
+
+func (x *SubmitLargeJobRequest) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+// SubmitLargeJobResponse answers SubmitLargeJob.
+type SubmitLargeJobResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The job.
+	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
+	// The key was already used, and `job` is the existing job.
+	Existed       bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubmitLargeJobResponse) Reset() {
+	*x = SubmitLargeJobResponse{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubmitLargeJobResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubmitLargeJobResponse) ProtoMessage() {}
+
+func (x *SubmitLargeJobResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubmitLargeJobResponse.ProtoReflect.Descriptor instead.
+func (*SubmitLargeJobResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *SubmitLargeJobResponse) GetJob() *Job {
+	if x != nil {
+		return x.Job
+	}
+	return nil
+}
+
+func (x *SubmitLargeJobResponse) GetExisted() bool {
+	if x != nil {
+		return x.Existed
+	}
+	return false
+}
+
 // UploadFileRequest is a chunk of a file.
 type UploadFileRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -787,7 +897,7 @@ type UploadFileRequest struct {
 
 func (x *UploadFileRequest) Reset() {
 	*x = UploadFileRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -799,7 +909,7 @@ func (x *UploadFileRequest) String() string {
 func (*UploadFileRequest) ProtoMessage() {}
 
 func (x *UploadFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -812,7 +922,7 @@ func (x *UploadFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadFileRequest.ProtoReflect.Descriptor instead.
 func (*UploadFileRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *UploadFileRequest) GetId() string {
@@ -845,7 +955,7 @@ type UploadFileResponse struct {
 
 func (x *UploadFileResponse) Reset() {
 	*x = UploadFileResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -857,7 +967,7 @@ func (x *UploadFileResponse) String() string {
 func (*UploadFileResponse) ProtoMessage() {}
 
 func (x *UploadFileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -870,7 +980,7 @@ func (x *UploadFileResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadFileResponse.ProtoReflect.Descriptor instead.
 func (*UploadFileResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{8}
 }
 
 // StartJobRequest names a job.
@@ -884,7 +994,7 @@ type StartJobRequest struct {
 
 func (x *StartJobRequest) Reset() {
 	*x = StartJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -896,7 +1006,7 @@ func (x *StartJobRequest) String() string {
 func (*StartJobRequest) ProtoMessage() {}
 
 func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -909,7 +1019,7 @@ func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobRequest.ProtoReflect.Descriptor instead.
 func (*StartJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StartJobRequest) GetId() string {
@@ -930,7 +1040,7 @@ type StartJobResponse struct {
 
 func (x *StartJobResponse) Reset() {
 	*x = StartJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -942,7 +1052,7 @@ func (x *StartJobResponse) String() string {
 func (*StartJobResponse) ProtoMessage() {}
 
 func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -955,7 +1065,7 @@ func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobResponse.ProtoReflect.Descriptor instead.
 func (*StartJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StartJobResponse) GetJob() *Job {
@@ -979,7 +1089,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -991,7 +1101,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1004,7 +1114,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetJobRequest) GetId() string {
@@ -1032,7 +1142,7 @@ type GetJobResponse struct {
 
 func (x *GetJobResponse) Reset() {
 	*x = GetJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1044,7 +1154,7 @@ func (x *GetJobResponse) String() string {
 func (*GetJobResponse) ProtoMessage() {}
 
 func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1057,7 +1167,7 @@ func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobResponse.ProtoReflect.Descriptor instead.
 func (*GetJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetJobResponse) GetJob() *Job {
@@ -1086,7 +1196,7 @@ type ListJobsRequest struct {
 
 func (x *ListJobsRequest) Reset() {
 	*x = ListJobsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1098,7 +1208,7 @@ func (x *ListJobsRequest) String() string {
 func (*ListJobsRequest) ProtoMessage() {}
 
 func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1111,7 +1221,7 @@ func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsRequest.ProtoReflect.Descriptor instead.
 func (*ListJobsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListJobsRequest) GetLimit() uint32 {
@@ -1160,7 +1270,7 @@ type ListJobsResponse struct {
 
 func (x *ListJobsResponse) Reset() {
 	*x = ListJobsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1172,7 +1282,7 @@ func (x *ListJobsResponse) String() string {
 func (*ListJobsResponse) ProtoMessage() {}
 
 func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1185,7 +1295,7 @@ func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsResponse.ProtoReflect.Descriptor instead.
 func (*ListJobsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListJobsResponse) GetJobs() []*Job {
@@ -1206,7 +1316,7 @@ type WatchJobRequest struct {
 
 func (x *WatchJobRequest) Reset() {
 	*x = WatchJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1218,7 +1328,7 @@ func (x *WatchJobRequest) String() string {
 func (*WatchJobRequest) ProtoMessage() {}
 
 func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1231,7 +1341,7 @@ func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobRequest.ProtoReflect.Descriptor instead.
 func (*WatchJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WatchJobRequest) GetId() string {
@@ -1252,7 +1362,7 @@ type WatchJobResponse struct {
 
 func (x *WatchJobResponse) Reset() {
 	*x = WatchJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1264,7 +1374,7 @@ func (x *WatchJobResponse) String() string {
 func (*WatchJobResponse) ProtoMessage() {}
 
 func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1277,7 +1387,7 @@ func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobResponse.ProtoReflect.Descriptor instead.
 func (*WatchJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WatchJobResponse) GetJob() *Job {
@@ -1300,7 +1410,7 @@ type CancelJobRequest struct {
 
 func (x *CancelJobRequest) Reset() {
 	*x = CancelJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1312,7 +1422,7 @@ func (x *CancelJobRequest) String() string {
 func (*CancelJobRequest) ProtoMessage() {}
 
 func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1325,7 +1435,7 @@ func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobRequest.ProtoReflect.Descriptor instead.
 func (*CancelJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CancelJobRequest) GetId() string {
@@ -1353,7 +1463,7 @@ type CancelJobResponse struct {
 
 func (x *CancelJobResponse) Reset() {
 	*x = CancelJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1365,7 +1475,7 @@ func (x *CancelJobResponse) String() string {
 func (*CancelJobResponse) ProtoMessage() {}
 
 func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1378,7 +1488,7 @@ func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobResponse.ProtoReflect.Descriptor instead.
 func (*CancelJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CancelJobResponse) GetJob() *Job {
@@ -1399,7 +1509,7 @@ type PauseJobRequest struct {
 
 func (x *PauseJobRequest) Reset() {
 	*x = PauseJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1411,7 +1521,7 @@ func (x *PauseJobRequest) String() string {
 func (*PauseJobRequest) ProtoMessage() {}
 
 func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1424,7 +1534,7 @@ func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobRequest.ProtoReflect.Descriptor instead.
 func (*PauseJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PauseJobRequest) GetId() string {
@@ -1445,7 +1555,7 @@ type PauseJobResponse struct {
 
 func (x *PauseJobResponse) Reset() {
 	*x = PauseJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1457,7 +1567,7 @@ func (x *PauseJobResponse) String() string {
 func (*PauseJobResponse) ProtoMessage() {}
 
 func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1470,7 +1580,7 @@ func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobResponse.ProtoReflect.Descriptor instead.
 func (*PauseJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PauseJobResponse) GetJob() *Job {
@@ -1491,7 +1601,7 @@ type ResumeJobRequest struct {
 
 func (x *ResumeJobRequest) Reset() {
 	*x = ResumeJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1503,7 +1613,7 @@ func (x *ResumeJobRequest) String() string {
 func (*ResumeJobRequest) ProtoMessage() {}
 
 func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1516,7 +1626,7 @@ func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobRequest.ProtoReflect.Descriptor instead.
 func (*ResumeJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ResumeJobRequest) GetId() string {
@@ -1537,7 +1647,7 @@ type ResumeJobResponse struct {
 
 func (x *ResumeJobResponse) Reset() {
 	*x = ResumeJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1549,7 +1659,7 @@ func (x *ResumeJobResponse) String() string {
 func (*ResumeJobResponse) ProtoMessage() {}
 
 func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1562,7 +1672,7 @@ func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobResponse.ProtoReflect.Descriptor instead.
 func (*ResumeJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ResumeJobResponse) GetJob() *Job {
@@ -1587,7 +1697,7 @@ type ExplainJobRequest struct {
 
 func (x *ExplainJobRequest) Reset() {
 	*x = ExplainJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1599,7 +1709,7 @@ func (x *ExplainJobRequest) String() string {
 func (*ExplainJobRequest) ProtoMessage() {}
 
 func (x *ExplainJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1612,7 +1722,7 @@ func (x *ExplainJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainJobRequest.ProtoReflect.Descriptor instead.
 func (*ExplainJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ExplainJobRequest) GetId() string {
@@ -1656,7 +1766,7 @@ type ExplainJobResponse struct {
 
 func (x *ExplainJobResponse) Reset() {
 	*x = ExplainJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1668,7 +1778,7 @@ func (x *ExplainJobResponse) String() string {
 func (*ExplainJobResponse) ProtoMessage() {}
 
 func (x *ExplainJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1681,7 +1791,7 @@ func (x *ExplainJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainJobResponse.ProtoReflect.Descriptor instead.
 func (*ExplainJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ExplainJobResponse) GetPlan() *Plan {
@@ -1752,7 +1862,7 @@ type RunningBatch struct {
 
 func (x *RunningBatch) Reset() {
 	*x = RunningBatch{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1764,7 +1874,7 @@ func (x *RunningBatch) String() string {
 func (*RunningBatch) ProtoMessage() {}
 
 func (x *RunningBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1777,7 +1887,7 @@ func (x *RunningBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningBatch.ProtoReflect.Descriptor instead.
 func (*RunningBatch) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RunningBatch) GetBatch() uint32 {
@@ -1881,7 +1991,7 @@ type ReadResultRequest struct {
 
 func (x *ReadResultRequest) Reset() {
 	*x = ReadResultRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1893,7 +2003,7 @@ func (x *ReadResultRequest) String() string {
 func (*ReadResultRequest) ProtoMessage() {}
 
 func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1906,7 +2016,7 @@ func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultRequest.ProtoReflect.Descriptor instead.
 func (*ReadResultRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReadResultRequest) GetId() string {
@@ -1945,7 +2055,7 @@ type ReadResultResponse struct {
 
 func (x *ReadResultResponse) Reset() {
 	*x = ReadResultResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1957,7 +2067,7 @@ func (x *ReadResultResponse) String() string {
 func (*ReadResultResponse) ProtoMessage() {}
 
 func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1970,7 +2080,7 @@ func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultResponse.ProtoReflect.Descriptor instead.
 func (*ReadResultResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReadResultResponse) GetHeader() *ResultHeader {
@@ -2009,7 +2119,7 @@ type ResultHeader struct {
 
 func (x *ResultHeader) Reset() {
 	*x = ResultHeader{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2131,7 @@ func (x *ResultHeader) String() string {
 func (*ResultHeader) ProtoMessage() {}
 
 func (x *ResultHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2144,7 @@ func (x *ResultHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultHeader.ProtoReflect.Descriptor instead.
 func (*ResultHeader) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ResultHeader) GetFormat() Format {
@@ -2069,7 +2179,7 @@ type RemoveJobRequest struct {
 
 func (x *RemoveJobRequest) Reset() {
 	*x = RemoveJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2191,7 @@ func (x *RemoveJobRequest) String() string {
 func (*RemoveJobRequest) ProtoMessage() {}
 
 func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2204,7 @@ func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobRequest.ProtoReflect.Descriptor instead.
 func (*RemoveJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RemoveJobRequest) GetId() string {
@@ -2113,7 +2223,7 @@ type RemoveJobResponse struct {
 
 func (x *RemoveJobResponse) Reset() {
 	*x = RemoveJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2125,7 +2235,7 @@ func (x *RemoveJobResponse) String() string {
 func (*RemoveJobResponse) ProtoMessage() {}
 
 func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2138,7 +2248,7 @@ func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobResponse.ProtoReflect.Descriptor instead.
 func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
 }
 
 // ReadDeadLettersRequest names a job.
@@ -2155,7 +2265,7 @@ type ReadDeadLettersRequest struct {
 
 func (x *ReadDeadLettersRequest) Reset() {
 	*x = ReadDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2167,7 +2277,7 @@ func (x *ReadDeadLettersRequest) String() string {
 func (*ReadDeadLettersRequest) ProtoMessage() {}
 
 func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2180,7 +2290,7 @@ func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReadDeadLettersRequest) GetId() string {
@@ -2210,7 +2320,7 @@ type ReadDeadLettersResponse struct {
 
 func (x *ReadDeadLettersResponse) Reset() {
 	*x = ReadDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2222,7 +2332,7 @@ func (x *ReadDeadLettersResponse) String() string {
 func (*ReadDeadLettersResponse) ProtoMessage() {}
 
 func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2235,7 +2345,7 @@ func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
@@ -2263,7 +2373,7 @@ type DropDeadLettersRequest struct {
 
 func (x *DropDeadLettersRequest) Reset() {
 	*x = DropDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2275,7 +2385,7 @@ func (x *DropDeadLettersRequest) String() string {
 func (*DropDeadLettersRequest) ProtoMessage() {}
 
 func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2288,7 +2398,7 @@ func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DropDeadLettersRequest) GetId() string {
@@ -2307,7 +2417,7 @@ type DropDeadLettersResponse struct {
 
 func (x *DropDeadLettersResponse) Reset() {
 	*x = DropDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2319,7 +2429,7 @@ func (x *DropDeadLettersResponse) String() string {
 func (*DropDeadLettersResponse) ProtoMessage() {}
 
 func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2332,7 +2442,7 @@ func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
 }
 
 // RetryJobRequest names a job.
@@ -2346,7 +2456,7 @@ type RetryJobRequest struct {
 
 func (x *RetryJobRequest) Reset() {
 	*x = RetryJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2358,7 +2468,7 @@ func (x *RetryJobRequest) String() string {
 func (*RetryJobRequest) ProtoMessage() {}
 
 func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2371,7 +2481,7 @@ func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobRequest.ProtoReflect.Descriptor instead.
 func (*RetryJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RetryJobRequest) GetId() string {
@@ -2400,7 +2510,7 @@ type RetryJobResponse struct {
 
 func (x *RetryJobResponse) Reset() {
 	*x = RetryJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2412,7 +2522,7 @@ func (x *RetryJobResponse) String() string {
 func (*RetryJobResponse) ProtoMessage() {}
 
 func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2425,7 +2535,7 @@ func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobResponse.ProtoReflect.Descriptor instead.
 func (*RetryJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RetryJobResponse) GetJob() *Job {
@@ -2472,7 +2582,7 @@ type GetBatchRequest struct {
 
 func (x *GetBatchRequest) Reset() {
 	*x = GetBatchRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2484,7 +2594,7 @@ func (x *GetBatchRequest) String() string {
 func (*GetBatchRequest) ProtoMessage() {}
 
 func (x *GetBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2497,7 +2607,7 @@ func (x *GetBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBatchRequest.ProtoReflect.Descriptor instead.
 func (*GetBatchRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GetBatchRequest) GetId() string {
@@ -2534,7 +2644,7 @@ type ReadLogsRequest struct {
 
 func (x *ReadLogsRequest) Reset() {
 	*x = ReadLogsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2546,7 +2656,7 @@ func (x *ReadLogsRequest) String() string {
 func (*ReadLogsRequest) ProtoMessage() {}
 
 func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2559,7 +2669,7 @@ func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsRequest.ProtoReflect.Descriptor instead.
 func (*ReadLogsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ReadLogsRequest) GetId() string {
@@ -2589,7 +2699,7 @@ type ReadLogsResponse struct {
 
 func (x *ReadLogsResponse) Reset() {
 	*x = ReadLogsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2601,7 +2711,7 @@ func (x *ReadLogsResponse) String() string {
 func (*ReadLogsResponse) ProtoMessage() {}
 
 func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2614,7 +2724,7 @@ func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsResponse.ProtoReflect.Descriptor instead.
 func (*ReadLogsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ReadLogsResponse) GetPage() *LogPage {
@@ -2642,7 +2752,7 @@ type LogPage struct {
 
 func (x *LogPage) Reset() {
 	*x = LogPage{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2654,7 +2764,7 @@ func (x *LogPage) String() string {
 func (*LogPage) ProtoMessage() {}
 
 func (x *LogPage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2667,7 +2777,7 @@ func (x *LogPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogPage.ProtoReflect.Descriptor instead.
 func (*LogPage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LogPage) GetEntries() []*LogEntry {
@@ -2698,7 +2808,7 @@ type LogEntry struct {
 
 func (x *LogEntry) Reset() {
 	*x = LogEntry{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2710,7 +2820,7 @@ func (x *LogEntry) String() string {
 func (*LogEntry) ProtoMessage() {}
 
 func (x *LogEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2723,7 +2833,7 @@ func (x *LogEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEntry.ProtoReflect.Descriptor instead.
 func (*LogEntry) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LogEntry) GetTime() *timestamppb.Timestamp {
@@ -2783,7 +2893,7 @@ type Place struct {
 
 func (x *Place) Reset() {
 	*x = Place{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2795,7 +2905,7 @@ func (x *Place) String() string {
 func (*Place) ProtoMessage() {}
 
 func (x *Place) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2808,7 +2918,7 @@ func (x *Place) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Place.ProtoReflect.Descriptor instead.
 func (*Place) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Place) GetFile() string {
@@ -2845,7 +2955,7 @@ type GetBatchResponse struct {
 
 func (x *GetBatchResponse) Reset() {
 	*x = GetBatchResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2857,7 +2967,7 @@ func (x *GetBatchResponse) String() string {
 func (*GetBatchResponse) ProtoMessage() {}
 
 func (x *GetBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2870,7 +2980,7 @@ func (x *GetBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBatchResponse.ProtoReflect.Descriptor instead.
 func (*GetBatchResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GetBatchResponse) GetContext() *JobContext {
@@ -2953,6 +3063,13 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\rtemporary_key\x18\n" +
 	" \x01(\bR\ftemporaryKey\"Q\n" +
 	"\x11SubmitJobResponse\x12\"\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x18\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\"J\n" +
+	"\x15SubmitLargeJobRequest\x12\x1d\n" +
+	"\n" +
+	"size_bytes\x18\x01 \x01(\x03R\tsizeBytes\x12\x12\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\"V\n" +
+	"\x16SubmitLargeJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\"O\n" +
 	"\x11UploadFileRequest\x12\x0e\n" +
@@ -3091,11 +3208,11 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x14JOB_STATE_COMMITTING\x10\x03\x12\x12\n" +
 	"\x0eJOB_STATE_DONE\x10\x04\x12\x14\n" +
 	"\x10JOB_STATE_FAILED\x10\x05\x12\x17\n" +
-	"\x13JOB_STATE_CANCELLED\x10\x062\xb1\n" +
-	"\n" +
+	"\x13JOB_STATE_CANCELLED\x10\x062\x8e\v\n" +
 	"\n" +
 	"JobService\x12J\n" +
-	"\tSubmitJob\x12\x1d.millrace.v1.SubmitJobRequest\x1a\x1e.millrace.v1.SubmitJobResponse\x12O\n" +
+	"\tSubmitJob\x12\x1d.millrace.v1.SubmitJobRequest\x1a\x1e.millrace.v1.SubmitJobResponse\x12[\n" +
+	"\x0eSubmitLargeJob\x12\".millrace.v1.SubmitLargeJobRequest\x1a#.millrace.v1.SubmitLargeJobResponse(\x01\x12O\n" +
 	"\n" +
 	"UploadFile\x12\x1e.millrace.v1.UploadFileRequest\x1a\x1f.millrace.v1.UploadFileResponse(\x01\x12G\n" +
 	"\bStartJob\x12\x1c.millrace.v1.StartJobRequest\x1a\x1d.millrace.v1.StartJobResponse\x12A\n" +
@@ -3129,7 +3246,7 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
 	(*Job)(nil),                     // 1: millrace.v1.Job
@@ -3137,152 +3254,157 @@ var file_millrace_v1_job_service_proto_goTypes = []any{
 	(*SlotTime)(nil),                // 3: millrace.v1.SlotTime
 	(*SubmitJobRequest)(nil),        // 4: millrace.v1.SubmitJobRequest
 	(*SubmitJobResponse)(nil),       // 5: millrace.v1.SubmitJobResponse
-	(*UploadFileRequest)(nil),       // 6: millrace.v1.UploadFileRequest
-	(*UploadFileResponse)(nil),      // 7: millrace.v1.UploadFileResponse
-	(*StartJobRequest)(nil),         // 8: millrace.v1.StartJobRequest
-	(*StartJobResponse)(nil),        // 9: millrace.v1.StartJobResponse
-	(*GetJobRequest)(nil),           // 10: millrace.v1.GetJobRequest
-	(*GetJobResponse)(nil),          // 11: millrace.v1.GetJobResponse
-	(*ListJobsRequest)(nil),         // 12: millrace.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),        // 13: millrace.v1.ListJobsResponse
-	(*WatchJobRequest)(nil),         // 14: millrace.v1.WatchJobRequest
-	(*WatchJobResponse)(nil),        // 15: millrace.v1.WatchJobResponse
-	(*CancelJobRequest)(nil),        // 16: millrace.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),       // 17: millrace.v1.CancelJobResponse
-	(*PauseJobRequest)(nil),         // 18: millrace.v1.PauseJobRequest
-	(*PauseJobResponse)(nil),        // 19: millrace.v1.PauseJobResponse
-	(*ResumeJobRequest)(nil),        // 20: millrace.v1.ResumeJobRequest
-	(*ResumeJobResponse)(nil),       // 21: millrace.v1.ResumeJobResponse
-	(*ExplainJobRequest)(nil),       // 22: millrace.v1.ExplainJobRequest
-	(*ExplainJobResponse)(nil),      // 23: millrace.v1.ExplainJobResponse
-	(*RunningBatch)(nil),            // 24: millrace.v1.RunningBatch
-	(*ReadResultRequest)(nil),       // 25: millrace.v1.ReadResultRequest
-	(*ReadResultResponse)(nil),      // 26: millrace.v1.ReadResultResponse
-	(*ResultHeader)(nil),            // 27: millrace.v1.ResultHeader
-	(*RemoveJobRequest)(nil),        // 28: millrace.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),       // 29: millrace.v1.RemoveJobResponse
-	(*ReadDeadLettersRequest)(nil),  // 30: millrace.v1.ReadDeadLettersRequest
-	(*ReadDeadLettersResponse)(nil), // 31: millrace.v1.ReadDeadLettersResponse
-	(*DropDeadLettersRequest)(nil),  // 32: millrace.v1.DropDeadLettersRequest
-	(*DropDeadLettersResponse)(nil), // 33: millrace.v1.DropDeadLettersResponse
-	(*RetryJobRequest)(nil),         // 34: millrace.v1.RetryJobRequest
-	(*RetryJobResponse)(nil),        // 35: millrace.v1.RetryJobResponse
-	(*GetBatchRequest)(nil),         // 36: millrace.v1.GetBatchRequest
-	(*ReadLogsRequest)(nil),         // 37: millrace.v1.ReadLogsRequest
-	(*ReadLogsResponse)(nil),        // 38: millrace.v1.ReadLogsResponse
-	(*LogPage)(nil),                 // 39: millrace.v1.LogPage
-	(*LogEntry)(nil),                // 40: millrace.v1.LogEntry
-	(*Place)(nil),                   // 41: millrace.v1.Place
-	(*GetBatchResponse)(nil),        // 42: millrace.v1.GetBatchResponse
-	(*Failure)(nil),                 // 43: millrace.v1.Failure
-	(OutcomeClass)(0),               // 44: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 45: google.protobuf.Timestamp
-	(*Counters)(nil),                // 46: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 47: google.protobuf.Duration
-	(*BadRecord)(nil),               // 48: millrace.v1.BadRecord
-	(*JobSpec)(nil),                 // 49: millrace.v1.JobSpec
-	(*Upload)(nil),                  // 50: millrace.v1.Upload
-	(*Plan)(nil),                    // 51: millrace.v1.Plan
-	(LeaseKind)(0),                  // 52: millrace.v1.LeaseKind
-	(Format)(0),                     // 53: millrace.v1.Format
-	(*Column)(nil),                  // 54: millrace.v1.Column
-	(*DeadLetter)(nil),              // 55: millrace.v1.DeadLetter
-	(*Range)(nil),                   // 56: millrace.v1.Range
-	(*JobContext)(nil),              // 57: millrace.v1.JobContext
-	(*Lease)(nil),                   // 58: millrace.v1.Lease
+	(*SubmitLargeJobRequest)(nil),   // 6: millrace.v1.SubmitLargeJobRequest
+	(*SubmitLargeJobResponse)(nil),  // 7: millrace.v1.SubmitLargeJobResponse
+	(*UploadFileRequest)(nil),       // 8: millrace.v1.UploadFileRequest
+	(*UploadFileResponse)(nil),      // 9: millrace.v1.UploadFileResponse
+	(*StartJobRequest)(nil),         // 10: millrace.v1.StartJobRequest
+	(*StartJobResponse)(nil),        // 11: millrace.v1.StartJobResponse
+	(*GetJobRequest)(nil),           // 12: millrace.v1.GetJobRequest
+	(*GetJobResponse)(nil),          // 13: millrace.v1.GetJobResponse
+	(*ListJobsRequest)(nil),         // 14: millrace.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),        // 15: millrace.v1.ListJobsResponse
+	(*WatchJobRequest)(nil),         // 16: millrace.v1.WatchJobRequest
+	(*WatchJobResponse)(nil),        // 17: millrace.v1.WatchJobResponse
+	(*CancelJobRequest)(nil),        // 18: millrace.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),       // 19: millrace.v1.CancelJobResponse
+	(*PauseJobRequest)(nil),         // 20: millrace.v1.PauseJobRequest
+	(*PauseJobResponse)(nil),        // 21: millrace.v1.PauseJobResponse
+	(*ResumeJobRequest)(nil),        // 22: millrace.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),       // 23: millrace.v1.ResumeJobResponse
+	(*ExplainJobRequest)(nil),       // 24: millrace.v1.ExplainJobRequest
+	(*ExplainJobResponse)(nil),      // 25: millrace.v1.ExplainJobResponse
+	(*RunningBatch)(nil),            // 26: millrace.v1.RunningBatch
+	(*ReadResultRequest)(nil),       // 27: millrace.v1.ReadResultRequest
+	(*ReadResultResponse)(nil),      // 28: millrace.v1.ReadResultResponse
+	(*ResultHeader)(nil),            // 29: millrace.v1.ResultHeader
+	(*RemoveJobRequest)(nil),        // 30: millrace.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),       // 31: millrace.v1.RemoveJobResponse
+	(*ReadDeadLettersRequest)(nil),  // 32: millrace.v1.ReadDeadLettersRequest
+	(*ReadDeadLettersResponse)(nil), // 33: millrace.v1.ReadDeadLettersResponse
+	(*DropDeadLettersRequest)(nil),  // 34: millrace.v1.DropDeadLettersRequest
+	(*DropDeadLettersResponse)(nil), // 35: millrace.v1.DropDeadLettersResponse
+	(*RetryJobRequest)(nil),         // 36: millrace.v1.RetryJobRequest
+	(*RetryJobResponse)(nil),        // 37: millrace.v1.RetryJobResponse
+	(*GetBatchRequest)(nil),         // 38: millrace.v1.GetBatchRequest
+	(*ReadLogsRequest)(nil),         // 39: millrace.v1.ReadLogsRequest
+	(*ReadLogsResponse)(nil),        // 40: millrace.v1.ReadLogsResponse
+	(*LogPage)(nil),                 // 41: millrace.v1.LogPage
+	(*LogEntry)(nil),                // 42: millrace.v1.LogEntry
+	(*Place)(nil),                   // 43: millrace.v1.Place
+	(*GetBatchResponse)(nil),        // 44: millrace.v1.GetBatchResponse
+	(*Failure)(nil),                 // 45: millrace.v1.Failure
+	(OutcomeClass)(0),               // 46: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 47: google.protobuf.Timestamp
+	(*Counters)(nil),                // 48: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 49: google.protobuf.Duration
+	(*BadRecord)(nil),               // 50: millrace.v1.BadRecord
+	(*JobSpec)(nil),                 // 51: millrace.v1.JobSpec
+	(*Upload)(nil),                  // 52: millrace.v1.Upload
+	(*Plan)(nil),                    // 53: millrace.v1.Plan
+	(LeaseKind)(0),                  // 54: millrace.v1.LeaseKind
+	(Format)(0),                     // 55: millrace.v1.Format
+	(*Column)(nil),                  // 56: millrace.v1.Column
+	(*DeadLetter)(nil),              // 57: millrace.v1.DeadLetter
+	(*Range)(nil),                   // 58: millrace.v1.Range
+	(*JobContext)(nil),              // 59: millrace.v1.JobContext
+	(*Lease)(nil),                   // 60: millrace.v1.Lease
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	43, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	44, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	45, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	46, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
 	2,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	45, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	45, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	45, // 6: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	45, // 7: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
-	46, // 8: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	47, // 9: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	47, // 10: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	47, // 11: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	47, // 12: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	48, // 13: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	47, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	47, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	47, // 6: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	47, // 7: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	48, // 8: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	49, // 9: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	49, // 10: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	49, // 11: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	49, // 12: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	50, // 13: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
 	3,  // 14: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
-	47, // 15: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	47, // 16: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	47, // 17: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	47, // 18: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
-	47, // 19: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	47, // 20: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	49, // 21: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	47, // 22: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	50, // 23: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	45, // 24: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	49, // 15: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	49, // 16: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	49, // 17: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	49, // 18: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
+	49, // 19: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	49, // 20: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	51, // 21: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	49, // 22: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	52, // 23: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	47, // 24: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
 	1,  // 25: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 26: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 27: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 28: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 29: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 30: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 31: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 32: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	51, // 33: millrace.v1.ExplainJobResponse.plan:type_name -> millrace.v1.Plan
-	24, // 34: millrace.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
-	52, // 35: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	41, // 36: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	47, // 37: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	47, // 38: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	47, // 39: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	27, // 40: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	53, // 41: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	54, // 42: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	55, // 43: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	1,  // 44: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	56, // 45: millrace.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
-	41, // 46: millrace.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
-	39, // 47: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	40, // 48: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	45, // 49: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	57, // 50: millrace.v1.GetBatchResponse.context:type_name -> millrace.v1.JobContext
-	58, // 51: millrace.v1.GetBatchResponse.lease:type_name -> millrace.v1.Lease
-	4,  // 52: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	6,  // 53: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	8,  // 54: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	10, // 55: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	12, // 56: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	14, // 57: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	16, // 58: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	18, // 59: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	20, // 60: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	22, // 61: millrace.v1.JobService.ExplainJob:input_type -> millrace.v1.ExplainJobRequest
-	25, // 62: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	28, // 63: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	30, // 64: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	32, // 65: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	34, // 66: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	37, // 67: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	36, // 68: millrace.v1.JobService.GetBatch:input_type -> millrace.v1.GetBatchRequest
-	5,  // 69: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	7,  // 70: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	9,  // 71: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	11, // 72: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	13, // 73: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	15, // 74: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	17, // 75: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	19, // 76: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	21, // 77: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	23, // 78: millrace.v1.JobService.ExplainJob:output_type -> millrace.v1.ExplainJobResponse
-	26, // 79: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	29, // 80: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	31, // 81: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	33, // 82: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	35, // 83: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	38, // 84: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	42, // 85: millrace.v1.JobService.GetBatch:output_type -> millrace.v1.GetBatchResponse
-	69, // [69:86] is the sub-list for method output_type
-	52, // [52:69] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	1,  // 26: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 27: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 28: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 29: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	1,  // 30: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 31: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 32: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 33: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	53, // 34: millrace.v1.ExplainJobResponse.plan:type_name -> millrace.v1.Plan
+	26, // 35: millrace.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
+	54, // 36: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	43, // 37: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	49, // 38: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	49, // 39: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	49, // 40: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	29, // 41: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	55, // 42: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	56, // 43: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	57, // 44: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	1,  // 45: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	58, // 46: millrace.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
+	43, // 47: millrace.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
+	41, // 48: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	42, // 49: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	47, // 50: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	59, // 51: millrace.v1.GetBatchResponse.context:type_name -> millrace.v1.JobContext
+	60, // 52: millrace.v1.GetBatchResponse.lease:type_name -> millrace.v1.Lease
+	4,  // 53: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	6,  // 54: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	8,  // 55: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	10, // 56: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	12, // 57: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	14, // 58: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	16, // 59: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	18, // 60: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	20, // 61: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	22, // 62: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	24, // 63: millrace.v1.JobService.ExplainJob:input_type -> millrace.v1.ExplainJobRequest
+	27, // 64: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	30, // 65: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	32, // 66: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	34, // 67: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	36, // 68: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	39, // 69: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	38, // 70: millrace.v1.JobService.GetBatch:input_type -> millrace.v1.GetBatchRequest
+	5,  // 71: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	7,  // 72: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	9,  // 73: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	11, // 74: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	13, // 75: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	15, // 76: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	17, // 77: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	19, // 78: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	21, // 79: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	23, // 80: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	25, // 81: millrace.v1.JobService.ExplainJob:output_type -> millrace.v1.ExplainJobResponse
+	28, // 82: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	31, // 83: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	33, // 84: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	35, // 85: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	37, // 86: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	40, // 87: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	44, // 88: millrace.v1.JobService.GetBatch:output_type -> millrace.v1.GetBatchResponse
+	71, // [71:89] is the sub-list for method output_type
+	53, // [53:71] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }
@@ -3293,15 +3415,15 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
 	file_millrace_v1_session_proto_init()
-	file_millrace_v1_job_service_proto_msgTypes[24].OneofWrappers = []any{}
-	file_millrace_v1_job_service_proto_msgTypes[29].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[26].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[31].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   42,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

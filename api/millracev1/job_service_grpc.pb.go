@@ -22,6 +22,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	JobService_SubmitJob_FullMethodName       = "/millrace.v1.JobService/SubmitJob"
+	JobService_SubmitLargeJob_FullMethodName  = "/millrace.v1.JobService/SubmitLargeJob"
 	JobService_UploadFile_FullMethodName      = "/millrace.v1.JobService/UploadFile"
 	JobService_StartJob_FullMethodName        = "/millrace.v1.JobService/StartJob"
 	JobService_GetJob_FullMethodName          = "/millrace.v1.JobService/GetJob"
@@ -48,7 +49,14 @@ const (
 type JobServiceClient interface {
 	// SubmitJob adds a job. A repeated key returns the existing job. INVALID_ARGUMENT: the key
 	// belongs to a different job.
+	//
+	// The request may have 1 MiB, and about 8,000 messages or 60,000 strings in its lists. Send a
+	// larger one with SubmitLargeJob. Above 4 MiB, gRPC itself refuses any request with
+	// RESOURCE_EXHAUSTED, "received message larger than max".
 	SubmitJob(ctx context.Context, in *SubmitJobRequest, opts ...grpc.CallOption) (*SubmitJobResponse, error)
+	// SubmitLargeJob is SubmitJob for a request of up to 64 MiB, which the client encodes and sends in
+	// pieces. All pieces must arrive within 10 s, plus 1 s for each MiB.
+	SubmitLargeJob(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[SubmitLargeJobRequest, SubmitLargeJobResponse], error)
 	// UploadFile receives one file of SubmitJobRequest.uploads. The file is stored when the call
 	// succeeds. If it was already stored, the call may succeed before all bytes are sent.
 	UploadFile(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[UploadFileRequest, UploadFileResponse], error)
@@ -117,9 +125,22 @@ func (c *jobServiceClient) SubmitJob(ctx context.Context, in *SubmitJobRequest, 
 	return out, nil
 }
 
+func (c *jobServiceClient) SubmitLargeJob(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[SubmitLargeJobRequest, SubmitLargeJobResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[0], JobService_SubmitLargeJob_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[SubmitLargeJobRequest, SubmitLargeJobResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type JobService_SubmitLargeJobClient = grpc.ClientStreamingClient[SubmitLargeJobRequest, SubmitLargeJobResponse]
+
 func (c *jobServiceClient) UploadFile(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[UploadFileRequest, UploadFileResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[0], JobService_UploadFile_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[1], JobService_UploadFile_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -162,7 +183,7 @@ func (c *jobServiceClient) ListJobs(ctx context.Context, in *ListJobsRequest, op
 
 func (c *jobServiceClient) WatchJob(ctx context.Context, in *WatchJobRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchJobResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[1], JobService_WatchJob_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[2], JobService_WatchJob_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -221,7 +242,7 @@ func (c *jobServiceClient) ExplainJob(ctx context.Context, in *ExplainJobRequest
 
 func (c *jobServiceClient) ReadResult(ctx context.Context, in *ReadResultRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadResultResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[2], JobService_ReadResult_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[3], JobService_ReadResult_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -250,7 +271,7 @@ func (c *jobServiceClient) RemoveJob(ctx context.Context, in *RemoveJobRequest, 
 
 func (c *jobServiceClient) ReadDeadLetters(ctx context.Context, in *ReadDeadLettersRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadDeadLettersResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[3], JobService_ReadDeadLetters_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[4], JobService_ReadDeadLetters_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -289,7 +310,7 @@ func (c *jobServiceClient) RetryJob(ctx context.Context, in *RetryJobRequest, op
 
 func (c *jobServiceClient) ReadLogs(ctx context.Context, in *ReadLogsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadLogsResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[4], JobService_ReadLogs_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[5], JobService_ReadLogs_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -324,7 +345,14 @@ func (c *jobServiceClient) GetBatch(ctx context.Context, in *GetBatchRequest, op
 type JobServiceServer interface {
 	// SubmitJob adds a job. A repeated key returns the existing job. INVALID_ARGUMENT: the key
 	// belongs to a different job.
+	//
+	// The request may have 1 MiB, and about 8,000 messages or 60,000 strings in its lists. Send a
+	// larger one with SubmitLargeJob. Above 4 MiB, gRPC itself refuses any request with
+	// RESOURCE_EXHAUSTED, "received message larger than max".
 	SubmitJob(context.Context, *SubmitJobRequest) (*SubmitJobResponse, error)
+	// SubmitLargeJob is SubmitJob for a request of up to 64 MiB, which the client encodes and sends in
+	// pieces. All pieces must arrive within 10 s, plus 1 s for each MiB.
+	SubmitLargeJob(grpc.ClientStreamingServer[SubmitLargeJobRequest, SubmitLargeJobResponse]) error
 	// UploadFile receives one file of SubmitJobRequest.uploads. The file is stored when the call
 	// succeeds. If it was already stored, the call may succeed before all bytes are sent.
 	UploadFile(grpc.ClientStreamingServer[UploadFileRequest, UploadFileResponse]) error
@@ -385,6 +413,9 @@ type UnimplementedJobServiceServer struct{}
 
 func (UnimplementedJobServiceServer) SubmitJob(context.Context, *SubmitJobRequest) (*SubmitJobResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SubmitJob not implemented")
+}
+func (UnimplementedJobServiceServer) SubmitLargeJob(grpc.ClientStreamingServer[SubmitLargeJobRequest, SubmitLargeJobResponse]) error {
+	return status.Error(codes.Unimplemented, "method SubmitLargeJob not implemented")
 }
 func (UnimplementedJobServiceServer) UploadFile(grpc.ClientStreamingServer[UploadFileRequest, UploadFileResponse]) error {
 	return status.Error(codes.Unimplemented, "method UploadFile not implemented")
@@ -472,6 +503,13 @@ func _JobService_SubmitJob_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	return interceptor(ctx, in, info, handler)
 }
+
+func _JobService_SubmitLargeJob_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(JobServiceServer).SubmitLargeJob(&grpc.GenericServerStream[SubmitLargeJobRequest, SubmitLargeJobResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type JobService_SubmitLargeJobServer = grpc.ClientStreamingServer[SubmitLargeJobRequest, SubmitLargeJobResponse]
 
 func _JobService_UploadFile_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(JobServiceServer).UploadFile(&grpc.GenericServerStream[UploadFileRequest, UploadFileResponse]{ServerStream: stream})
@@ -779,6 +817,11 @@ var JobService_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "SubmitLargeJob",
+			Handler:       _JobService_SubmitLargeJob_Handler,
+			ClientStreams: true,
+		},
 		{
 			StreamName:    "UploadFile",
 			Handler:       _JobService_UploadFile_Handler,

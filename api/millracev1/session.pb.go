@@ -208,7 +208,12 @@ type SessionRequest struct {
 	// A heartbeat.
 	Heartbeat *Heartbeat `protobuf:"bytes,4,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
 	// The worker is draining, and takes no new leases.
-	Drain         bool `protobuf:"varint,5,opt,name=drain,proto3" json:"drain,omitempty"`
+	Drain bool `protobuf:"varint,5,opt,name=drain,proto3" json:"drain,omitempty"`
+	// A piece of an encoded SessionRequest, at most 1 MiB. A request of more than 1 MiB is sent in
+	// pieces, in consecutive messages that have no other fields. It may have 64 MiB.
+	Piece []byte `protobuf:"bytes,6,opt,name=piece,proto3" json:"piece,omitempty"`
+	// This piece completes the request.
+	LastPiece     bool `protobuf:"varint,7,opt,name=last_piece,json=lastPiece,proto3" json:"last_piece,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -274,6 +279,20 @@ func (x *SessionRequest) GetHeartbeat() *Heartbeat {
 func (x *SessionRequest) GetDrain() bool {
 	if x != nil {
 		return x.Drain
+	}
+	return false
+}
+
+func (x *SessionRequest) GetPiece() []byte {
+	if x != nil {
+		return x.Piece
+	}
+	return nil
+}
+
+func (x *SessionRequest) GetLastPiece() bool {
+	if x != nil {
+		return x.LastPiece
 	}
 	return false
 }
@@ -2627,13 +2646,16 @@ var File_millrace_v1_session_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x19millrace/v1/session.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\"\xe8\x01\n" +
+	"\x19millrace/v1/session.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\"\x9d\x02\n" +
 	"\x0eSessionRequest\x12+\n" +
 	"\x06attach\x18\x01 \x01(\v2\x13.millrace.v1.AttachR\x06attach\x12+\n" +
 	"\x06credit\x18\x02 \x01(\v2\x13.millrace.v1.CreditR\x06credit\x120\n" +
 	"\boutcomes\x18\x03 \x03(\v2\x14.millrace.v1.OutcomeR\boutcomes\x124\n" +
 	"\theartbeat\x18\x04 \x01(\v2\x16.millrace.v1.HeartbeatR\theartbeat\x12\x14\n" +
-	"\x05drain\x18\x05 \x01(\bR\x05drain\"\xb8\x04\n" +
+	"\x05drain\x18\x05 \x01(\bR\x05drain\x12\x14\n" +
+	"\x05piece\x18\x06 \x01(\fR\x05piece\x12\x1d\n" +
+	"\n" +
+	"last_piece\x18\a \x01(\bR\tlastPiece\"\xb8\x04\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +

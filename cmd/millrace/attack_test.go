@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -75,6 +76,10 @@ func TestBadClients(t *testing.T) {
 	large, many, slow := c.client("large"), c.client("many"), c.client("slow")
 	heavy := spec(strings.Repeat("x", 30<<20), "same")
 	again(40, func() { _, _ = api.NewClient(large).Submit(ctx, heavy, "") })
+	// Requests that no client of ours sends: just under gRPC's limit, and with 128 MiB of empty entries.
+	for _, r := range []*pb.SubmitJobRequest{{Key: strings.Repeat("x", 4<<20-100)}, {Uploads: slices.Repeat([]*pb.Upload{{}}, 1<<19)}} {
+		again(20, func() { _, _ = pb.NewJobServiceClient(large).SubmitJob(ctx, r) })
+	}
 	again(4, func() { _, _ = api.NewClient(many).Submit(ctx, spec("nobody", "unheard"), "") })
 	waits, err := api.NewClient(slow).Submit(ctx, spec("waits", "unheard"), "")
 	if err != nil {

@@ -1,6 +1,7 @@
 // Package admission decides which calls a coordinator accepts, and how much memory callers may use.
-// It checks the caller's role before it reads a call, and reserves memory before it reads a large
-// message. It also writes the audit log; access to single jobs is decided elsewhere.
+// It checks the caller's role before it reads a call, and limits each caller's open calls, requests
+// being read, and large messages. It also writes the audit log; access to single jobs is decided
+// elsewhere.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package admission
@@ -12,9 +13,12 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/tap"
 
+	"github.com/millrace/millrace/coordinator/raw"
 	"github.com/millrace/millrace/internal/identity"
 )
 
@@ -24,8 +28,8 @@ const (
 	// watchBytes is charged for a WatchJob call once its client can send no more. It covers the
 	// headers, the request and two goroutines.
 	watchBytes = 48 << 10
-	// maxWatchRequest is the largest request that gets this lower charge, in bytes.
-	maxWatchRequest = 1 << 10
+	// minMessageBytes is the memory for large answers that a caller always gets.
+	minMessageBytes = 4 << 20
 )
 
 // NoMemory starts the error for a budget that --max-memory limits.
@@ -34,24 +38,40 @@ const NoMemory = "the coordinator has no memory left for this (--max-memory)"
 // Gate admits calls.
 type Gate struct {
 	log      *slog.Logger
-	calls    *Budget
-	messages *Budget
+	calls    *Budget // bytes of open calls
+	permits  *Budget // permits to read a request
+	messages *Budget // bytes of large submissions and answers
 }
 
-// New returns a gate. Open calls and large messages may each use memory bytes.
+// New returns a gate. Open calls and large messages may each use memory bytes, and requests that are
+// being read half as much. Permits and large messages have a minimum for each caller on top of that,
+// so that a few callers can't lock out the others.
 func New(log *slog.Logger, memory int64) *Gate {
-	return &Gate{log, NewBudget(memory, "too many calls are open"), NewBudget(memory, NoMemory)}
+	g := &Gate{
+		log:      log,
+		calls:    NewBudget(memory, "too many calls are open"),
+		permits:  NewBudget(max(memory/2/permitBytes, minPermits), "too many requests are being read"),
+		messages: NewBudget(memory, NoMemory),
+	}
+	g.permits.minimum, g.messages.minimum = minPermits, minMessageBytes
+	return g
 }
 
-// Options make a server check each call before it reads the request.
+// Options returns the options for a server that Guard gets. They make it check each call before it
+// reads the request.
 func (g *Gate) Options() []grpc.ServerOption {
-	return []grpc.ServerOption{grpc.StatsHandler(connections{}), grpc.InTapHandle(func(ctx context.Context, call *tap.Info) (context.Context, error) {
-		ctx, err := g.admit(ctx, call.FullMethodName)
-		if err != nil && changing[call.FullMethodName] {
-			g.audit(ctx, call.FullMethodName, nil, nil, err)
-		}
-		return ctx, err
-	})}
+	return []grpc.ServerOption{
+		grpc.ForceServerCodecV2(raw.Codec()),
+		grpc.MaxRecvMsgSize(permitBytes),
+		grpc.StatsHandler(observer{}),
+		grpc.InTapHandle(func(ctx context.Context, call *tap.Info) (context.Context, error) {
+			ctx, err := g.admit(ctx, call.FullMethodName)
+			if err != nil && changing[call.FullMethodName] {
+				g.audit(ctx, call.FullMethodName, nil, nil, err)
+			}
+			return ctx, err
+		}),
+	}
 }
 
 // admit checks the caller's role, and charges the call to its budget. It returns the call's new
@@ -64,29 +84,62 @@ func (g *Gate) admit(ctx context.Context, method string) (context.Context, error
 	if err := identity.Require(ctx, may...); err != nil {
 		return ctx, err
 	}
-	if trusted(method) {
-		return ctx, nil
+	c := &call{caller: Caller(ctx)}
+	if !trusted(method) {
+		if !g.calls.Try(c.caller, callBytes) {
+			return ctx, g.calls.Full()
+		}
+		c.releaseWindow = sync.OnceFunc(func() { g.calls.Give(c.caller, callBytes-watchBytes) })
+		context.AfterFunc(ctx, func() {
+			c.releaseWindow()
+			g.calls.Give(c.caller, watchBytes)
+		})
 	}
-	caller := Caller(ctx)
-	if !g.calls.Try(caller, callBytes) {
-		return ctx, g.calls.Full()
-	}
-	c := &openCall{release: sync.OnceFunc(func() { g.calls.Give(caller, callBytes-watchBytes) })}
-	context.AfterFunc(ctx, func() {
-		c.release()
-		g.calls.Give(caller, watchBytes)
-	})
-	ctx, c.cancel = context.WithCancel(ctx)
 	return context.WithValue(ctx, callKey{}, c), nil
 }
 
-// openCall is an admitted call. Its context holds it under callKey.
-type openCall struct {
-	cancel  context.CancelFunc
-	release func() // lowers its charge from callBytes to watchBytes
+// call is an admitted call. Its context holds it under callKey.
+type call struct {
+	caller        string
+	compressed    bool   // the client has asked for compression
+	releaseWindow func() // lowers the charge from callBytes to watchBytes; nil for a trusted method
 }
 
 type callKey struct{}
+
+// observer is a gRPC stats handler. It gives each connection its context, and notes which calls
+// are compressed.
+type observer struct{}
+
+// connection has a context that ends with the connection. Calls find it under connKey.
+type connection struct {
+	ctx context.Context
+	end context.CancelFunc
+}
+
+type connKey struct{}
+
+func (observer) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+	ctx, end := context.WithCancel(ctx)
+	return context.WithValue(ctx, connKey{}, &connection{ctx, end})
+}
+
+func (observer) HandleConn(ctx context.Context, s stats.ConnStats) {
+	if _, ended := s.(*stats.ConnEnd); ended {
+		ctx.Value(connKey{}).(*connection).end()
+	}
+}
+
+func (observer) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
+
+// HandleRPC gets a call's header in the call's goroutine, before its handler starts.
+func (observer) HandleRPC(ctx context.Context, s stats.RPCStats) {
+	if header, ok := s.(*stats.InHeader); ok && header.Compression != "" && header.Compression != encoding.Identity {
+		if c, admitted := ctx.Value(callKey{}).(*call); admitted {
+			c.compressed = true
+		}
+	}
+}
 
 // trusted reports whether only workers and coordinators may call a method.
 func trusted(method string) bool {

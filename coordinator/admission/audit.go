@@ -5,6 +5,8 @@ import (
 	"path"
 	"strings"
 
+	"google.golang.org/grpc"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
@@ -13,6 +15,7 @@ import (
 // changing are the methods that are audited.
 var changing = map[string]bool{
 	pb.JobService_SubmitJob_FullMethodName:          true,
+	pb.JobService_SubmitLargeJob_FullMethodName:     true,
 	pb.JobService_StartJob_FullMethodName:           true,
 	pb.JobService_CancelJob_FullMethodName:          true,
 	pb.JobService_PauseJob_FullMethodName:           true,
@@ -44,9 +47,24 @@ func (g *Gate) audit(ctx context.Context, method string, request, answer any, er
 	g.log.Info("audit", "who", caller, "call", path.Base(method), "what", api.Clip(subject(request, answer), maxAudited), "from", origin(ctx), "result", result)
 }
 
+// auditedStream is a stream that keeps its answer for the audit log.
+type auditedStream struct {
+	grpc.ServerStream
+	answer any
+}
+
+// SendMsg sends the answer.
+func (s *auditedStream) SendMsg(m any) error {
+	s.answer = m
+	return s.ServerStream.SendMsg(m)
+}
+
 // subject returns the job, the workers or the name that a call is about.
 func subject(request, answer any) string {
-	if a, ok := answer.(*pb.SubmitJobResponse); ok && a != nil {
+	switch a := answer.(type) {
+	case *pb.SubmitJobResponse:
+		return a.GetJob().GetId()
+	case *pb.SubmitLargeJobResponse:
 		return a.GetJob().GetId()
 	}
 	switch r := request.(type) {

@@ -12,7 +12,7 @@ import (
 const (
 	// maxWait is how long Take waits.
 	maxWait = 10 * time.Second
-	// maxWaiting is how many calls of Take may wait at a time.
+	// maxWaiting is how many requests of one caller may wait at a time.
 	maxWaiting = 1_000
 )
 
@@ -20,6 +20,7 @@ const (
 // for concurrent use.
 type Budget struct {
 	size     int64
+	minimum  int64  // a caller gets this much even if the budget is used up
 	shortage string // the start of the error message
 
 	mu      sync.Mutex
@@ -50,6 +51,11 @@ func (b *Budget) Try(caller string, n int64) bool {
 // Take waits until an amount is available, and takes it for a caller. After maxWait it returns an
 // *api.Error with code Full.
 func (b *Budget) Take(ctx context.Context, caller string, n int64) error {
+	return b.wait(ctx, caller, n, maxWait)
+}
+
+// wait is Take with another time limit.
+func (b *Budget) wait(ctx context.Context, caller string, n int64, limit time.Duration) error {
 	a, err := b.ask(caller, b.capped(n))
 	if a == nil {
 		return err
@@ -57,7 +63,7 @@ func (b *Budget) Take(ctx context.Context, caller string, n int64) error {
 	select {
 	case <-a.ready:
 		return nil
-	case <-time.After(maxWait):
+	case <-time.After(limit):
 		err = b.Full()
 	case <-ctx.Done():
 		err = context.Cause(ctx)
@@ -93,7 +99,7 @@ func (b *Budget) Give(caller string, n int64) {
 func (b *Budget) capped(n int64) int64 { return min(n, b.size) }
 
 func (b *Budget) take(caller string, n int64) bool {
-	fair := plan.Fair(b.taken[caller], b.all, n, b.size)
+	fair := b.taken[caller]+n <= b.minimum || plan.Fair(b.taken[caller], b.all, n, b.size)
 	if fair {
 		b.all += n
 		b.taken[caller] += n
@@ -108,7 +114,13 @@ func (b *Budget) ask(caller string, n int64) (*waiter, error) {
 	if b.take(caller, n) {
 		return nil, nil
 	}
-	if len(b.waiting) >= maxWaiting {
+	waiting := 0
+	for _, a := range b.waiting {
+		if a.caller == caller {
+			waiting++
+		}
+	}
+	if waiting >= maxWaiting {
 		return nil, b.Full()
 	}
 	a := &waiter{caller, n, make(chan struct{})}

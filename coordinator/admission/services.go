@@ -30,8 +30,8 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 	}
 	guarded.Streams = make([]grpc.StreamDesc, len(desc.Streams))
 	for i, stream := range desc.Streams {
-		if name := fullName(desc, stream.StreamName); !trusted(name) { // workers' streams skip the cost of metering
-			stream.Handler = s.gate.stream(stream.Handler)
+		if name := fullName(desc, stream.StreamName); !trusted(name) { // a session would hold a permit for good
+			stream.Handler = s.gate.stream(name, stream)
 		}
 		guarded.Streams[i] = stream
 	}
@@ -47,14 +47,14 @@ func fullName(desc *grpc.ServiceDesc, method string) string {
 	return name
 }
 
-// unary adds memory reservations and the audit log to a method.
+// unary adds a permit, memory for the answer and the audit log to a method.
 func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler {
-	return func(server any, ctx context.Context, _ func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
+	return func(server any, ctx context.Context, receive func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 		var request any
-		in := g.newInbound(ctx)
-		defer in.close()
-		out := &outbound{gate: g, caller: Caller(ctx)}
-		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return in.read(m) }, next)
+		in, done := g.newReader(ctx, maxWait)
+		defer done()
+		out := &outbound{gate: g, caller: in.caller}
+		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return in.read(receive, m) }, next)
 		if changing[name] {
 			g.audit(ctx, name, request, answer, err)
 		}
@@ -63,9 +63,7 @@ func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler 
 		} else if out.has > 0 {
 			g.messages.Give(out.caller, out.has)
 		}
-		if err != nil && api.CodeOf(err) == api.Full {
-			hold(ctx)
-		}
+		holdIfFull(ctx, err)
 		return answer, err
 	}
 }
@@ -73,18 +71,34 @@ func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler 
 // holdFor delays an error with code Full, so that a client that retries at once costs little.
 const holdFor = 500 * time.Millisecond
 
-func hold(ctx context.Context) {
+func holdIfFull(ctx context.Context, err error) {
+	if err == nil || api.CodeOf(err) != api.Full {
+		return
+	}
 	select {
 	case <-time.After(holdFor):
 	case <-ctx.Done():
 	}
 }
 
-// stream adds memory reservations to the messages that a stream receives.
-func (g *Gate) stream(handle grpc.StreamHandler) grpc.StreamHandler {
+// stream adds permits and the audit log to a streaming method.
+func (g *Gate) stream(name string, desc grpc.StreamDesc) grpc.StreamHandler {
+	wait := maxWait
+	if desc.ClientStreams {
+		wait = maxUploadWait
+	}
 	return func(server any, stream grpc.ServerStream) error {
-		in := g.newInbound(stream.Context())
-		defer in.close()
-		return handle(server, &metered{stream, in})
+		ctx := stream.Context()
+		in, done := g.newReader(ctx, wait)
+		defer done()
+		guarded := &guardedStream{stream, in}
+		if !changing[name] {
+			return desc.Handler(server, guarded)
+		}
+		audited := &auditedStream{ServerStream: guarded}
+		err := desc.Handler(server, audited)
+		g.audit(ctx, name, nil, audited.answer, err)
+		holdIfFull(ctx, err)
+		return err
 	}
 }

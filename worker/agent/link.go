@@ -32,7 +32,7 @@ type link struct {
 }
 
 // maxResponse limits a message from the coordinator, in bytes. A large lease comes whole if
-// the coordinator is older, or its store fails.
+// the coordinator's store fails.
 const maxResponse = 1 << 30
 
 // connect opens a stream for a session, and closes the previous one.
@@ -96,7 +96,7 @@ func (l *link) write(ctx context.Context, to pb.WorkerService_SessionClient) err
 		}
 		runtime.Gosched() // let other goroutines add to the message first
 		for next := l.take(); next != nil; next = l.take() {
-			if err := to.Send(next); err != nil {
+			if err := send(to, next); err != nil {
 				l.cancel()
 				return err
 			}
@@ -104,9 +104,23 @@ func (l *link) write(ctx context.Context, to pb.WorkerService_SessionClient) err
 	}
 }
 
-// pieceBytes is the approximate size limit for the outcomes in one message. It bounds the delay of a
-// heartbeat, and is well below api.MaxMessageBytes.
-const pieceBytes = 512 << 10
+// send sends a request, in pieces if it is too large for one message.
+func send(to pb.WorkerService_SessionClient, request *pb.SessionRequest) error {
+	if proto.Size(request) <= api.MaxPieceBytes {
+		return to.Send(request)
+	}
+	rest, err := proto.Marshal(request)
+	for err == nil && len(rest) > 0 {
+		n := min(len(rest), api.MaxPieceBytes)
+		err = to.Send(&pb.SessionRequest{Piece: rest[:n], LastPiece: n == len(rest)})
+		rest = rest[n:]
+	}
+	return err
+}
+
+// outcomeBytes is the approximate size limit for the outcomes in one request. It bounds the delay of
+// a heartbeat.
+const outcomeBytes = 512 << 10
 
 // take removes and returns the next message; nil if nothing is queued.
 func (l *link) take() *pb.SessionRequest {
@@ -117,12 +131,12 @@ func (l *link) take() *pb.SessionRequest {
 		return nil
 	}
 	l.unsent = &pb.SessionRequest{}
-	if l.bytes <= pieceBytes {
+	if l.bytes <= outcomeBytes {
 		l.bytes = 0
 		return next
 	}
 	n, bytes := 0, 0
-	for ; n < len(next.Outcomes) && bytes < pieceBytes; n++ {
+	for ; n < len(next.Outcomes) && bytes < outcomeBytes; n++ {
 		bytes += proto.Size(next.Outcomes[n])
 	}
 	next.Outcomes, l.unsent.Outcomes = next.Outcomes[:n], next.Outcomes[n:]

@@ -6,13 +6,14 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/session"
 )
 
 func TestLargeOutcomesLeaveInPieces(t *testing.T) {
 	a := &Agent{link: &link{unsent: &pb.SessionRequest{}}}
-	outcome := &pb.Outcome{Output: &pb.Output{Data: make([]byte, pieceBytes/3)}}
+	outcome := &pb.Outcome{Output: &pb.Output{Data: make([]byte, outcomeBytes/3)}}
 	for _, want := range [][]int{{2}, {3, 3, 1}, {1}, {3, 2}} { // outcomes per message
 		for _, n := range want {
 			a.send(session.Message{Outcomes: slices.Repeat([]session.Outcome{{Result: outcome, Bytes: int64(proto.Size(outcome))}}, n)})
@@ -24,5 +25,34 @@ func TestLargeOutcomesLeaveInPieces(t *testing.T) {
 		if !slices.Equal(got, want) {
 			t.Errorf("the messages have %v outcomes, want %v", got, want)
 		}
+	}
+}
+
+// recording is a session that keeps what the worker sends.
+type recording struct {
+	pb.WorkerService_SessionClient
+	sent []*pb.SessionRequest
+}
+
+func (r *recording) Send(m *pb.SessionRequest) error {
+	r.sent = append(r.sent, m)
+	return nil
+}
+
+func TestALargeRequestIsSentInPieces(t *testing.T) {
+	want := &pb.SessionRequest{Outcomes: []*pb.Outcome{{Output: &pb.Output{Data: make([]byte, 2*api.MaxPieceBytes)}}}}
+	to := &recording{}
+	if err := send(to, want); err != nil {
+		t.Fatal(err)
+	}
+	var joined []byte
+	for i, m := range to.sent {
+		if joined = append(joined, m.GetPiece()...); len(m.GetPiece()) > api.MaxPieceBytes || m.GetLastPiece() != (i == 2) {
+			t.Errorf("piece %d has %d bytes, and last_piece is %t", i, len(m.GetPiece()), m.GetLastPiece())
+		}
+	}
+	got := &pb.SessionRequest{}
+	if err := proto.Unmarshal(joined, got); err != nil || !proto.Equal(got, want) {
+		t.Errorf("the pieces are not the request: %v", err)
 	}
 }

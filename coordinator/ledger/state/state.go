@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/protolist"
 	"github.com/millrace/millrace/internal/store/output"
 )
 
@@ -238,7 +239,8 @@ func (j *Job) setPlan(p *pb.Plan) {
 		p = forDisplay(p)
 	}
 	encoded := plan.Marshal(p)
-	j.Plan, j.planBytes = p, int64(len(encoded))+api.ListBytes(encoded, p.ProtoReflect().Descriptor())
+	lists, _ := protolist.Bytes(encoded, p.ProtoReflect().Descriptor()) // the encoder writes each field once
+	j.Plan, j.planBytes = p, int64(len(encoded))+lists
 	if list := p.GetFileList(); list.GetLayout() != nil {
 		j.planBytes += list.Files * cut.BytesPerFragment
 	}

@@ -1,7 +1,8 @@
-package api
+package protolist
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -11,7 +12,7 @@ import (
 )
 
 // A request is measured before it is decoded, and can nest deeply enough to overflow the stack.
-func TestListBytesLimitsItsDepth(t *testing.T) {
+func TestBytesLimitsItsDepth(t *testing.T) {
 	stage := (&pb.Stage{}).ProtoReflect().Descriptor()
 	repeat := stage.Fields().ByName("repeat")
 	var reversed []byte
@@ -23,36 +24,35 @@ func TestListBytesLimitsItsDepth(t *testing.T) {
 		}
 	}
 	slices.Reverse(reversed)
-	if stages, want := ListBytes(reversed, stage)/messageEntryBytes, int64(protowire.DefaultRecursionLimit/2); stages != want {
-		t.Errorf("%d nested stages were counted, want %d", stages, want)
+	got, err := Bytes(reversed, stage)
+	if stages, want := got/messageEntryBytes, int64(protowire.DefaultRecursionLimit/2); stages != want {
+		t.Errorf("%d nested stages were counted (%v), want %d", stages, err, want)
 	}
 }
 
-func TestListBytesChargesPackedNumbersTheirMemory(t *testing.T) {
+func TestBytesChargesPackedNumbersTheirMemory(t *testing.T) {
 	const cuts = 1000
 	for _, cut := range []int64{0, 1 << 40, -1} {
 		data, err := proto.Marshal(&pb.Fragment{Cuts: slices.Repeat([]int64{cut}, cuts)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := ListBytes(data, (&pb.Fragment{}).ProtoReflect().Descriptor()); got < 8*cuts || got > 9*cuts {
+		if got, _ := Bytes(data, (&pb.Fragment{}).ProtoReflect().Descriptor()); got < 8*cuts || got > 9*cuts {
 			t.Errorf("%d cuts at %d are charged %d bytes, want about 8 each", cuts, cut, got)
 		}
 	}
 }
 
-// The decoder copies a packed list for each of its pieces.
-func TestListBytesChargesEachPieceOfAList(t *testing.T) {
-	const pieces = 1000
+// The decoder copies a packed list for each of its parts.
+func TestBytesRefusesAListInParts(t *testing.T) {
 	options := &pb.CommandOptions{OkExit: []uint32{1}}
-	for name, piece := range map[string]proto.Message{"list": options, "message around it": &pb.Stage{CommandOptions: options}} {
-		data, err := proto.Marshal(piece)
+	for field, part := range map[string]proto.Message{"CommandOptions.ok_exit": options, "Stage.command_options": &pb.Stage{CommandOptions: options}} {
+		data, err := proto.Marshal(part)
 		if err != nil {
 			t.Fatal(err)
 		}
-		const copied = 4 * pieces * pieces / 2
-		if got := ListBytes(slices.Repeat(data, pieces), piece.ProtoReflect().Descriptor()); got < copied {
-			t.Errorf("%d pieces of the %s are charged %d bytes, but the decoder copies %d", pieces, name, got, copied)
+		if _, err := Bytes(slices.Repeat(data, 2), part.ProtoReflect().Descriptor()); err == nil || !strings.Contains(err.Error(), field) {
+			t.Errorf("got %v, want an error that names %s", err, field)
 		}
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"sync"
 
-	"google.golang.org/grpc/stats"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
@@ -59,29 +58,3 @@ func (o *outbound) send(ctx context.Context, answer any) (any, error) {
 	stop := context.AfterFunc(ctx.Value(connKey{}).(*connection).ctx, give)
 	return &raw.Tracked{Data: data, Written: func() { stop(); give() }}, nil
 }
-
-// connection has a context that ends with the connection. Calls find it under connKey.
-type connection struct {
-	ctx context.Context
-	end context.CancelFunc
-}
-
-type connKey struct{}
-
-// connections is a gRPC stats handler that gives each connection its context.
-type connections struct{}
-
-func (connections) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
-	ctx, end := context.WithCancel(ctx)
-	return context.WithValue(ctx, connKey{}, &connection{ctx, end})
-}
-
-func (connections) HandleConn(ctx context.Context, s stats.ConnStats) {
-	if _, ended := s.(*stats.ConnEnd); ended {
-		ctx.Value(connKey{}).(*connection).end()
-	}
-}
-
-func (connections) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
-
-func (connections) HandleRPC(context.Context, stats.RPCStats) {}

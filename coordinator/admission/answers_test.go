@@ -14,7 +14,6 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/raw"
 )
 
 // largeAnswers is a service whose answers are large.
@@ -60,7 +59,7 @@ func TestUnreadAnswersHoldMemory(t *testing.T) { synctest.Test(t, unreadAnswersH
 
 func unreadAnswersHoldMemory(t *testing.T) {
 	gate := New(slog.New(slog.DiscardHandler), 8*answerBytes)
-	server := grpc.NewServer(append(gate.Options(), grpc.ForceServerCodecV2(raw.Codec()))...)
+	server := grpc.NewServer(gate.Options()...)
 	pb.RegisterJobServiceServer(gate.Guard(server), largeAnswers{})
 	listener := bufconn.Listen(1 << 10)
 	go server.Serve(listener) //nolint:errcheck // it ends with the test
@@ -75,12 +74,6 @@ func unreadAnswersHoldMemory(t *testing.T) {
 		t.Fatal(err)
 	}
 	client := pb.NewJobServiceClient(conn)
-	reserved := func() int64 {
-		synctest.Wait()
-		gate.messages.mu.Lock()
-		defer gate.messages.mu.Unlock()
-		return gate.messages.all
-	}
 	for range 20 {
 		if _, err := client.GetJob(t.Context(), &pb.GetJobRequest{}); err != nil {
 			t.Fatal(err)
@@ -89,18 +82,18 @@ func unreadAnswersHoldMemory(t *testing.T) {
 	if _, err := client.GetBatch(t.Context(), &pb.GetBatchRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	if got := reserved(); got != 0 {
+	if got := taken(gate.messages); got != 0 {
 		t.Errorf("answers that were read hold %d bytes", got)
 	}
 	close(stall)
 	for range 20 {
 		go client.GetJob(t.Context(), &pb.GetJobRequest{}) //nolint:errcheck // it is never read
 	}
-	if got := reserved(); got <= 3*answerBytes || got > 5*answerBytes {
+	if got := taken(gate.messages); got <= 3*answerBytes || got > 5*answerBytes {
 		t.Errorf("a client that reads nothing holds %d bytes, want over %d and at most %d", got, 3*answerBytes, 5*answerBytes)
 	}
 	conn.Close()
-	if got := reserved(); got != 0 {
+	if got := taken(gate.messages); got != 0 {
 		t.Errorf("a connection that has ended holds %d bytes", got)
 	}
 }

@@ -1,0 +1,89 @@
+package admission
+
+import (
+	"errors"
+	"io"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protolist"
+)
+
+const (
+	// copies is how many copies of a large submission a call holds: received, decoded and stored.
+	copies = 3
+	// maxSubmissionLists limits the memory for the decoded lists of a large submission. It has room
+	// for a job with the most uploads and inline records.
+	maxSubmissionLists = 64 << 20
+	// A large submission must arrive within arrivalGrace plus its size at minBytesPerSecond, because
+	// other callers wait for its memory.
+	arrivalGrace, minBytesPerSecond = 10 * time.Second, 1 << 20
+	// shrinkAdvice ends the error for a submission that is too large even in pieces.
+	shrinkAdvice = "put records in a file, and name folders or patterns in place of files"
+)
+
+// WithSubmission receives the pieces of a large submission, and calls submit with the request. It
+// holds memory for the announced size until submit returns.
+func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit func(*pb.SubmitJobRequest) error) error {
+	first, err := stream.Recv()
+	if err != nil && !errors.Is(err, io.EOF) {
+		return err
+	}
+	size, caller := first.GetSizeBytes(), Caller(stream.Context())
+	switch {
+	case size <= 0 || len(first.GetData()) > 0: // data would keep its permit while the call waits for memory
+		return api.Errorf(api.Invalid, "the first message of SubmitLargeJob must have size_bytes, and no data")
+	case size > api.MaxMessageBytes:
+		return api.Errorf(api.Invalid, "the job has %d bytes, and at most %d are allowed: %s", size, api.MaxMessageBytes, shrinkAdvice)
+	}
+	memory := max(copies*size, min(protolist.MaxGrowth*size, maxSubmissionLists)) // its text or its lists
+	if err := g.messages.Take(stream.Context(), caller, memory); err != nil {
+		return api.AsError(err)
+	}
+	defer g.messages.Give(caller, memory)
+	data, err := joinInTime(stream, size)
+	if err != nil {
+		return err
+	}
+	request := &pb.SubmitJobRequest{}
+	if _, err := decode(data, request, maxSubmissionLists, shrinkAdvice); err != nil {
+		return err
+	}
+	return submit(request)
+}
+
+// joinInTime is join with a time limit. After a timeout, the end of the call ends the read.
+func joinInTime(stream pb.JobService_SubmitLargeJobServer, size int64) ([]byte, error) {
+	var data []byte
+	joined := make(chan error, 1)
+	go func() {
+		var err error
+		data, err = join(stream, size)
+		joined <- err
+	}()
+	within := arrivalGrace + time.Duration(size/minBytesPerSecond)*time.Second
+	select {
+	case err := <-joined:
+		return data, err
+	case <-time.After(within):
+		return nil, api.Errorf(api.Timeout, "the %d bytes of the job did not arrive within %v, and other requests need the memory: submit it again", size, within)
+	}
+}
+
+// join receives pieces until the client closes the stream. They must add up to size.
+func join(stream pb.JobService_SubmitLargeJobServer, size int64) ([]byte, error) {
+	data := make([]byte, 0, size)
+	for {
+		piece, err := stream.Recv()
+		switch ended := errors.Is(err, io.EOF); {
+		case ended && len(data) == cap(data):
+			return data, nil
+		case ended, len(piece.GetData()) > cap(data)-len(data):
+			return nil, api.Errorf(api.Invalid, "the pieces of the job don't add up to the %d bytes that size_bytes announces", size)
+		case err != nil:
+			return nil, err
+		}
+		data = append(data, piece.GetData()...)
+	}
+}

@@ -1,0 +1,238 @@
+package admission
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/raw"
+)
+
+// guarded is a server behind a gate. It accepts every submission, and holds one whose key is
+// "hold" until its call ends.
+type guarded struct {
+	pb.UnimplementedJobServiceServer
+	t      *testing.T
+	gate   *Gate
+	server *grpc.Server
+}
+
+func inGuarded(t *testing.T, memory int64, test func(t *testing.T, g *guarded)) {
+	synctest.Test(t, func(t *testing.T) {
+		g := &guarded{t: t, gate: New(slog.New(slog.DiscardHandler), memory)}
+		g.server = grpc.NewServer(g.gate.Options()...)
+		pb.RegisterJobServiceServer(g.gate.Guard(g.server), g)
+		defer g.server.Stop()
+		test(t, g)
+	})
+}
+
+func (g *guarded) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
+	if r.GetKey() == "hold" {
+		<-ctx.Done()
+	}
+	return &pb.SubmitJobResponse{}, nil
+}
+
+func (g *guarded) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) error {
+	return g.gate.WithSubmission(stream, func(r *pb.SubmitJobRequest) error {
+		_, _ = g.SubmitJob(stream.Context(), r)
+		return stream.SendAndClose(&pb.SubmitLargeJobResponse{})
+	})
+}
+
+// from is a listener whose connections come from one host.
+type from struct {
+	net.Listener
+	host byte
+}
+
+type connFrom struct {
+	net.Conn
+	host byte
+}
+
+func (l from) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	return connFrom{conn, l.host}, err
+}
+
+func (c connFrom) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, c.host)} }
+
+// dial returns a connection of the caller with a number.
+func (g *guarded) dial(host byte) *grpc.ClientConn {
+	listener := bufconn.Listen(1 << 20)
+	go g.server.Serve(from{listener, host}) //nolint:errcheck // it ends with the test
+	conn, err := grpc.NewClient("passthrough:///x", grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	g.t.Cleanup(func() { conn.Close() })
+	return conn
+}
+
+// taken returns how much of a budget is taken, once all calls wait.
+func taken(b *Budget) int64 {
+	synctest.Wait()
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.all
+}
+
+func wantError(t *testing.T, what string, err error, code api.Code, text string) {
+	t.Helper()
+	if err == nil || api.CodeOf(err) != code || !strings.Contains(err.Error(), text) {
+		t.Errorf("%s: got %v, want %v with %q", what, err, code, text)
+	}
+}
+
+func encode(t *testing.T, m proto.Message) []byte {
+	data, err := proto.Marshal(m)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return data
+}
+
+func TestRefusedRequestsSayWhatToDo(t *testing.T) {
+	named := func(bytes int) []byte {
+		return encode(t, &pb.SubmitJobRequest{Spec: &pb.JobSpec{Name: strings.Repeat("x", bytes)}})
+	}
+	inGuarded(t, 64<<20, func(t *testing.T, g *guarded) {
+		conn := g.dial(1)
+		submit := func(request raw.Message, options ...grpc.CallOption) error {
+			return conn.Invoke(t.Context(), pb.JobService_SubmitJob_FullMethodName, &request, new(raw.Message), append(options, grpc.ForceCodecV2(raw.Codec()))...)
+		}
+		if err := submit(named(api.MaxPieceBytes)); err != nil {
+			t.Errorf("a request of 1 MiB: %v", err)
+		}
+		wantError(t, "2 MiB", submit(named(2<<20)), api.Invalid, "SubmitLargeJob")
+		wantError(t, "more than a permit", submit(named(permitBytes)), api.Full, "larger than max")
+		wantError(t, "empty messages", submit(encode(t, &pb.SubmitJobRequest{Uploads: slices.Repeat([]*pb.Upload{{}}, 10_000)})), api.Invalid, "too many entries")
+		wantError(t, "joined messages", submit(slices.Repeat(named(1), 2)), api.Invalid, "spec is encoded more than once")
+		wantError(t, "compression", submit(named(1), grpc.UseCompressor(gzip.Name)), api.Invalid, "turn off")
+		wantError(t, "no message", submit([]byte{0xff}), api.Invalid, "can't be decoded")
+		if n := taken(g.gate.permits); n != 0 {
+			t.Errorf("ended calls hold %d permits", n)
+		}
+	})
+}
+
+// Callers take all the permits that they can get. A new caller is served all the same.
+func TestPermitsLimitEachCaller(t *testing.T) {
+	large := &pb.SubmitJobRequest{Key: "hold", Spec: &pb.JobSpec{Name: strings.Repeat("x", smallMessage)}}
+	for name, call := range map[string]func(context.Context, *grpc.ClientConn){
+		"calls that send nothing": func(ctx context.Context, conn *grpc.ClientConn) {
+			_, _ = conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, pb.JobService_SubmitJob_FullMethodName)
+		},
+		"large requests that wait": func(ctx context.Context, conn *grpc.ClientConn) {
+			_, _ = pb.NewJobServiceClient(conn).SubmitJob(ctx, large)
+		},
+	} {
+		const permits = 16
+		inGuarded(t, 2*permits*permitBytes, func(t *testing.T, g *guarded) {
+			ctx, cancel := context.WithCancel(t.Context())
+			for host, want := range []int64{8, 12, 14, 16, 18} { // half of the rest, and at least minPermits
+				conn := g.dial(byte(host))
+				for range permits {
+					go call(ctx, conn)
+				}
+				if got := taken(g.gate.permits); got != want {
+					t.Errorf("%s: %d callers hold %d permits, want %d", name, host+1, got, want)
+				}
+			}
+			if _, err := api.NewClient(g.dial(99)).Submit(ctx, &pb.JobSpec{}, ""); err != nil {
+				t.Errorf("%s: a new caller: %v", name, err)
+			}
+			cancel()
+			if n := taken(g.gate.permits); n != 0 {
+				t.Errorf("%s: ended calls hold %d permits", name, n)
+			}
+		})
+	}
+}
+
+// The memory of a submission is released if its pieces don't arrive, or not as announced.
+func TestMissingPiecesEndTheSubmission(t *testing.T) {
+	const size = 4 << 20
+	inGuarded(t, 64<<20, func(t *testing.T, g *guarded) {
+		client := pb.NewJobServiceClient(g.dial(1))
+		send := func(closes bool, pieces ...*pb.SubmitLargeJobRequest) error {
+			stream, err := client.SubmitLargeJob(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, piece := range pieces {
+				_ = stream.Send(piece) // RecvMsg returns the error
+			}
+			if closes {
+				_ = stream.CloseSend()
+			}
+			return stream.RecvMsg(&pb.SubmitLargeJobResponse{})
+		}
+		head, data := &pb.SubmitLargeJobRequest{SizeBytes: size}, &pb.SubmitLargeJobRequest{Data: make([]byte, 1<<20)}
+		began := time.Now()
+		wantError(t, "a client that stalls", send(false, head, data), api.Timeout, "did not arrive")
+		if took, want := time.Since(began), arrivalGrace+4*time.Second; took != want {
+			t.Errorf("the timeout came after %v, want %v", took, want)
+		}
+		wantError(t, "too few pieces", send(true, head, data), api.Invalid, "don't add up")
+		wantError(t, "too many pieces", send(false, head, data, data, data, data, data), api.Invalid, "don't add up")
+		wantError(t, "no size", send(true, data), api.Invalid, "size_bytes")
+		wantError(t, "no message", send(true), api.Invalid, "size_bytes")
+		wantError(t, "too large", send(true, &pb.SubmitLargeJobRequest{SizeBytes: api.MaxMessageBytes + 1}), api.Invalid, shrinkAdvice)
+		if bytes, permits := taken(g.gate.messages), taken(g.gate.permits); bytes+permits != 0 {
+			t.Errorf("ended calls hold %d bytes and %d permits", bytes, permits)
+		}
+	})
+}
+
+func TestListsAreCountedBeforeDecoding(t *testing.T) {
+	inGuarded(t, 100<<20, func(t *testing.T, g *guarded) {
+		ben, anna := api.NewClient(g.dial(1)), api.NewClient(g.dial(2))
+		submit := func(c *api.Client, key string, spec *pb.JobSpec, uploads int) error {
+			_, err := c.Submit(t.Context(), spec, key, func(r *pb.SubmitJobRequest) {
+				r.Uploads = slices.Repeat([]*pb.Upload{{SameAs: 1, Sha256: []byte{1}}}, uploads)
+			})
+			return err
+		}
+		for name, spec := range map[string]*pb.JobSpec{
+			"messages": {Stages: slices.Repeat([]*pb.Stage{{}}, 300_000)},
+			"numbers":  {Stages: []*pb.Stage{{CommandOptions: &pb.CommandOptions{OkExit: make([]uint32, maxSubmissionLists/8)}}}},
+		} {
+			wantError(t, "too many "+name, submit(ben, "", spec, 0), api.Invalid, "too many entries")
+		}
+		longest := &pb.JobSpec{Source: &pb.Source{Records: make([]string, api.MaxInlineBytes)}}
+		if err := submit(ben, "", longest, api.MaxFiles); err != nil {
+			t.Fatalf("the longest valid lists: %v", err)
+		}
+		go submit(ben, "hold", longest, api.MaxFiles) //nolint:errcheck // it ends with the test
+		synctest.Wait()
+		wantError(t, "a small submission beyond the caller's share", submit(ben, "", nil, 30_000), api.Full, "--max-memory")
+		if err := submit(anna, "", nil, 30_000); err != nil {
+			t.Errorf("another caller: %v", err)
+		}
+	})
+}
+
+// One large submission may take all of a small budget. Other callers still get their answers.
+func TestALargeSubmissionLeavesRoomForAnswers(t *testing.T) {
+	gate := New(slog.New(slog.DiscardHandler), 16<<20)
+	if !gate.messages.Try("mallory", 64<<20) || !gate.messages.Try("anna", 1<<20) {
+		t.Error("there is no memory for an answer of 1 MiB")
+	}
+}

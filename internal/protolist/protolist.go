@@ -1,0 +1,93 @@
+// Package protolist estimates the memory that the lists of an encoded protobuf message take once
+// it is decoded. That can be a hundred times the message's size, since an empty entry is encoded in
+// two bytes. Its callers decide how much is too much.
+package protolist
+
+import (
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// The estimated memory for one entry of a decoded list or map, without its text.
+const (
+	messageEntryBytes = 256
+	scalarEntryBytes  = 32
+	packedEntryBytes  = 8 // the decoder allocates a packed list at its exact size
+)
+
+// MaxGrowth is the most that Bytes returns for each encoded byte.
+const MaxGrowth = messageEntryBytes / 2
+
+// Bytes estimates the memory for the lists and maps of an encoded message. The count ends at
+// malformed data, and at the depth that the decoder rejects.
+//
+// It returns an error if a packed list or a single message is encoded in several parts. No encoder
+// does that, and the decoder would copy the whole list for each part, which takes quadratic time.
+func Bytes(data []byte, message protoreflect.MessageDescriptor) (int64, error) {
+	return messageBytes(data, message, protowire.DefaultRecursionLimit)
+}
+
+func messageBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft int) (total int64, _ error) {
+	seen := make([]protowire.Number, 0, 16) // the packed lists and single messages so far
+	for len(data) > 0 && depthLeft > 0 {
+		number, wireType, size := protowire.ConsumeField(data)
+		if size < 0 {
+			break
+		}
+		encoded, field := data[:size], message.Fields().ByNumber(number)
+		if data = data[size:]; field == nil {
+			continue
+		}
+		var content []byte
+		if wireType == protowire.BytesType {
+			_, _, tag := protowire.ConsumeTag(encoded)
+			content, _ = protowire.ConsumeBytes(encoded[tag:])
+		}
+		if wireType == protowire.BytesType && mergesParts(field) {
+			if slices.Contains(seen, number) {
+				return 0, fmt.Errorf("the field %s is encoded more than once", field.FullName())
+			}
+			seen = append(seen, number)
+		}
+		total += entryBytes(content, field)
+		if field.Message() != nil {
+			inner, err := messageBytes(content, field.Message(), depthLeft-1)
+			if err != nil {
+				return 0, err
+			}
+			total += inner
+		}
+	}
+	return total, nil
+}
+
+// mergesParts reports whether the decoder merges all occurrences of a field into one value.
+func mergesParts(field protoreflect.FieldDescriptor) bool {
+	return field.IsPacked() || field.Message() != nil && field.Cardinality() != protoreflect.Repeated
+}
+
+// entryBytes estimates one occurrence of a field, without the lists inside it.
+func entryBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
+	switch {
+	case field.Cardinality() != protoreflect.Repeated:
+		return 0
+	case field.Message() != nil:
+		return messageEntryBytes
+	case field.IsPacked():
+		return scalarEntryBytes + packedEntryBytes*countVarints(content)
+	}
+	return scalarEntryBytes
+}
+
+// countVarints counts the numbers in a packed list. Only the last byte of each is below 0x80.
+func countVarints(packed []byte) (n int64) {
+	for _, b := range packed {
+		if b < 0x80 {
+			n++
+		}
+	}
+	return n
+}

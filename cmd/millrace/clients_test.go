@@ -12,7 +12,7 @@ import (
 	"testing"
 )
 
-// These tests run the clients that docs/api.md shows, against a real cluster.
+// These tests run the clients that docs/guides/api.md shows, against a real cluster.
 
 // needPython skips the test if Python lacks one of the modules.
 func needPython(t *testing.T, modules string) {

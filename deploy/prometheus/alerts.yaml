@@ -1,6 +1,6 @@
 # Alerts for Prometheus (rule_files). Coordinators and workers are expected in scrape
-# jobs whose names begin with "millrace". Where several fleets share one Prometheus, the
-# first alert needs to be told apart: max by (fleet) (millrace_leads), with a label of yours.
+# jobs whose names begin with "millrace". If several clusters share one Prometheus, give
+# each a label, and change the first alert to: max by (cluster) (millrace_leads).
 groups:
   - name: millrace
     rules:

@@ -1,5 +1,5 @@
-# For the Prometheus operator: where it finds the pods of deploy/kubernetes. They show their
-# figures to whoever has a certificate of the fleet's CA, whatever its role:
+# These monitors let the Prometheus operator find the pods of deploy/kubernetes. The pods serve
+# their metrics to any certificate of the cluster's CA, whatever its role:
 #
 #   millrace certs pki --name prometheus --role monitor
 #   kubectl -n millrace create secret generic millrace-prometheus-tls \

@@ -1,6 +1,6 @@
 # Joins clicks from Kafka with a table of users, and writes counts per country and minute to
 # PostgreSQL, exactly once. You can change users.csv while the job runs.
-# On a fleet, workers need --allow-connect 127.0.0.1:9092,127.0.0.1:5432.
+# On a cluster, workers need --allow-connect 127.0.0.1:9092,127.0.0.1:5432.
 name: clicks by country
 source:
   kafka: {brokers: ["127.0.0.1:9092"], topics: [clicks], group: clicks-by-country}

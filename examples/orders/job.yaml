@@ -1,4 +1,4 @@
-# Joins orders with their customers. On a fleet, large tables are exchanged by customer_id.
+# Joins orders with their customers. On a cluster, large tables are exchanged by customer_id.
 name: revenue by country
 tables:
   orders: examples/orders/2026-*.csv

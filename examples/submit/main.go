@@ -1,4 +1,4 @@
-// Command submit submits a job to a fleet, waits for it, and prints the result.
+// Command submit submits a job to a cluster, waits for it, and prints the result.
 // The workers must be able to read the files.
 //
 //	go run ./examples/submit 127.0.0.1:7400 examples/wordcount/*.txt

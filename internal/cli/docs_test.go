@@ -110,6 +110,24 @@ func TestDocsMentionedElsewhereExist(t *testing.T) {
 	}
 }
 
+func TestDocsIndexesAreComplete(t *testing.T) {
+	for _, index := range []struct{ folder, pattern string }{
+		{docs, "guides/*.md"}, {docs, "reference/*.md"}, {projectRoot + "examples/", "*"},
+	} {
+		text := page(t, index.folder+"README.md")
+		names, err := fs.Glob(os.DirFS(index.folder), index.pattern)
+		if err != nil || len(names) == 0 {
+			t.Fatalf("nothing matches %s%s: %v", index.folder, index.pattern, err)
+		}
+		for _, name := range names {
+			link := regexp.MustCompile(`\]\(` + regexp.QuoteMeta(name) + `[#)]`)
+			if name != "README.md" && !link.MatchString(text) {
+				t.Errorf("%sREADME.md has no link to %s", index.folder, name)
+			}
+		}
+	}
+}
+
 // prose returns a page without its code blocks.
 func prose(text string) string { return regexp.MustCompile("(?s)```.*?```").ReplaceAllString(text, "") }
 
@@ -196,11 +214,11 @@ func docsApp(t *testing.T) *app {
 
 // Each field that --stats writes has its place in a table.
 func TestDocsTellTheStats(t *testing.T) {
-	text := page(t, docs+"results.md")
+	text := page(t, docs+"reference/json.md")
 	for _, field := range reflect.VisibleFields(reflect.TypeFor[summary]()) {
 		name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
 		if name != "" && !strings.Contains(text, "`"+name+"`") {
-			t.Errorf("results.md does not tell of %s", name)
+			t.Errorf("json.md lacks the field %s", name)
 		}
 	}
 }

@@ -150,7 +150,7 @@ func TestFolderTypes(t *testing.T) {
 	}
 }
 
-// csvKinds are values for columns. Ours is the type where docs/reading.md lists an exception.
+// csvKinds are values for columns. Ours is the type where docs/reference/input.md lists an exception.
 var csvKinds = []struct{ values, ours string }{
 	{"1|-20|0|9223372036854775807", ""}, {"1.5|-2e3|.5|0.25", ""}, {"true|FALSE|t|no", ""}, {"01220|007", ""}, {"+431|+432", ""},
 	{"10:00:00|23:59:59.5|1:02", ""}, {"2026-01-02|1969-12-31|2024-2-29", ""}, {"2026-01-02 10:00:00|2026-01-02T10:00:00.123456789", ""},

@@ -76,7 +76,7 @@ func openBucket(u *url.URL) (store.Store, error) {
 	case !ok:
 		return nil, errors.New("a store is a folder's path, or a URL that begins with s3://, gs:// or azblob://")
 	case u.User != nil:
-		return nil, errors.New("remove the credentials from the URL: they come from the environment, see docs/store.md")
+		return nil, errors.New("remove the credentials from the URL: they come from the environment, see docs/reference/store.md")
 	case u.Host == "":
 		return nil, errors.New("the bucket's name is missing after ://")
 	}

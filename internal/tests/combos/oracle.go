@@ -152,7 +152,7 @@ func (o *oracle) types(job *Job) ([]typed, error) {
 }
 
 // except returns the type that Millrace detects for a column, given DuckDB's. These are the
-// exceptions of docs/reading.md that this package's values can have.
+// exceptions of docs/reference/input.md that this package's values can have.
 func (j *Job) except(column int, typ string) string {
 	kind, json := j.Data.Columns[column].Kind, j.Dialect.Format == "json"
 	valued := func(f File) bool {

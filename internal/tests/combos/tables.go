@@ -81,7 +81,7 @@ func (o *oracle) writeTable(t NamedTable) error {
 	}
 	columns, err := o.describe("FROM " + t.Name)
 	for _, c := range columns {
-		if err == nil && c.typ == "HUGEINT" && t.Format == "json" { // an exception of docs/reading.md
+		if err == nil && c.typ == "HUGEINT" && t.Format == "json" { // an exception of docs/reference/input.md
 			err = o.exec("ALTER TABLE %s ALTER %s TYPE BIGINT", t.Name, c.name)
 		}
 	}

@@ -1,6 +1,6 @@
 // Package command runs programs over batches, with records on standard input and results on
 // standard output, and decides what their exit, failure or hang means. The plan decides the
-// formats. docs/processors.md describes what programs see, and the protocol of warm programs.
+// formats. docs/reference/programs.md describes what programs see, and the protocol of warm programs.
 //
 // When a batch ends, the program's process group is killed, and on Linux also processes that have
 // left it. If the worker is killed, a guard process does the same.

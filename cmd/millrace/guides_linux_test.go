@@ -1,0 +1,199 @@
+package main_test
+
+import (
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+const guides = "../../docs/guides/"
+
+// guideStep is a command of a guide, with the machine in its prompt and its output.
+type guideStep struct{ machine, command, output string }
+
+// readGuide returns the commands in a page's console blocks.
+func readGuide(t *testing.T, path string) (steps []guideStep) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	prompt := regexp.MustCompile(`(?m)^(\w*)\$ ((?:.*(?:\\|&&)\n)*.*)\n`)
+	for _, block := range regexp.MustCompile("(?s)```console\n(.*?)```").FindAllStringSubmatch(string(text), -1) {
+		outputs := prompt.Split(block[1], -1)
+		for i, found := range prompt.FindAllStringSubmatch(block[1], -1) {
+			steps = append(steps, guideStep{found[1], found[2], outputs[i+1]})
+		}
+	}
+	if len(steps) == 0 {
+		t.Fatalf("%s has no commands", path)
+	}
+	return steps
+}
+
+// noise lists the parts of an output that differ between runs, each with its replacement.
+var noise = []struct {
+	pattern *regexp.Regexp
+	with    string
+}{
+	{regexp.MustCompile(`(?m)[ \r]+$`), ""},
+	{regexp.MustCompile(`(?m)^  \| +[~^]+\n`), ""}, // the carets that some Python versions add to a trace
+	{regexp.MustCompile(`\b[0-9][0-9.m]*[mµ]?s\b`), "DURATION"},
+	{regexp.MustCompile(`(?m)(^| |part-)[a-z0-9]{5}-([0-9]+)\b`), "${1}JOB-$2"},
+	{regexp.MustCompile(` 0\.[0-9]+\.[0-9]+\S*`), " VERSION"},
+	{regexp.MustCompile(`(\S)  +`), "$1  "}, // the width of a column
+}
+
+func withoutNoise(output string) string {
+	for _, n := range noise {
+		output = n.pattern.ReplaceAllString(output, n.with)
+	}
+	return output
+}
+
+// showsError reports whether the guide shows an error message, and no summary of a finished job.
+func (s guideStep) showsError() bool {
+	return regexp.MustCompile(`^(millrace|\S+:\d+:\d+): `).MatchString(s.output) && !strings.Contains(s.output, "\ndone in ")
+}
+
+// matches reports whether a command printed what the guide shows, and failed only if the
+// guide shows an error. An ellipsis matches any text.
+func (s guideStep) matches(got outcome) bool {
+	want := strings.ReplaceAll(regexp.QuoteMeta(withoutNoise(s.output)), "…", ".*")
+	printed := withoutNoise(got.stdout + got.stderr)
+	return s.showsError() == (got.status != 0) && regexp.MustCompile("(?s)^"+want+"$").MatchString(printed)
+}
+
+// check runs the step, and returns an error if its outcome differs from the guide. It repeats
+// a command that lists processes, because these may still be starting.
+func (s guideStep) check(run func() outcome) error {
+	lists := regexp.MustCompile(`^millrace (workers|coordinators)\b`).MatchString(s.command)
+	deadline := time.Now().Add(patience)
+	for tick := time.Tick(50 * time.Millisecond); ; <-tick {
+		got := run()
+		if s.matches(got) {
+			return nil
+		}
+		if !lists || time.Now().After(deadline) {
+			return fmt.Errorf("%s$ %s\n%s%s(exit status %d); the page shows:\n%s", s.machine, s.command, got.stdout, got.stderr, got.status, s.output)
+		}
+	}
+}
+
+// The README's commands run in a copy of the repository, and install the program themselves.
+func TestReadmeAsWritten(t *testing.T) {
+	needSQL(t)
+	needTool(t, "python3", "Python")
+	w := parallel(t, nil)
+	w.copyTracked(".")
+	modules, err := exec.Command("go", "env", "GOMODCACHE").Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	w.env = []string{"GOPATH=" + t.TempDir(), "GOMODCACHE=" + strings.TrimSpace(string(modules)), "GOBIN="}
+	w.followGuide(readGuide(t, "../../README.md"))
+}
+
+// Each guide for one machine runs in a folder of its own, with the program that TestMain has built.
+func TestGuidesAsWritten(t *testing.T) {
+	t.Parallel()
+	needSQL(t)
+	needTool(t, "python3", "Python")
+	root, err := filepath.Abs("../..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	paths, err := filepath.Glob(guides + "*.md")
+	if err != nil || len(paths) == 0 {
+		t.Fatalf("no guides: %v", err)
+	}
+	for _, path := range paths {
+		name := filepath.Base(path)
+		if slices.Contains(slices.Concat(networkGuides...), name) {
+			continue
+		}
+		t.Run(name, func(t *testing.T) {
+			w, steps := parallel(t, nil), readGuide(t, path)
+			needToolsOf(t, steps)
+			w.copyTracked("examples", "proto", "scripts/cluster")
+			w.env = []string{"MILLRACE=" + millrace, "PATH=" + filepath.Dir(millrace) + ":" + os.Getenv("PATH")}
+			for i, s := range steps { // the folder is no Go module
+				steps[i].command = strings.Replace(s.command, "go run ", fmt.Sprintf("go -C %q run ", root), 1)
+			}
+			w.followGuide(steps)
+		})
+	}
+}
+
+// needToolsOf skips the test if the steps use a tool that is not installed.
+func needToolsOf(t *testing.T, steps []guideStep) {
+	for _, s := range steps {
+		for _, tool := range regexp.MustCompile(`\b(curl|jq)\b`).FindAllString(s.command, -1) {
+			needTool(t, tool, "Debian's "+tool)
+		}
+		if strings.Contains(s.command, "grpc_tools") {
+			needPython(t, "grpc_tools, grpc, pyarrow")
+		}
+	}
+}
+
+// copyTracked copies the files that git tracks below some paths of the repository.
+func (w *world) copyTracked(paths ...string) {
+	const script = `cd ../.. && git ls-files -z "$@" | xargs -0 cp --parents -t "$0"`
+	cmd := exec.Command("bash", append([]string{"-o", "pipefail", "-c", script, w.dir}, paths...)...)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		w.Fatalf("copy the repository: %v\n%s", err, out)
+	}
+}
+
+// followGuide runs the steps in order, as the user anna on a machine with two cores.
+func (w *world) followGuide(steps []guideStep) {
+	w.env = append(w.env, "MILLRACE_USER=anna", "MILLRACE_SLOTS=2", "TZ=UTC", "LC_ALL=C.UTF-8", "XDG_STATE_HOME="+w.TempDir())
+	w.write(".variables", "")
+	defer w.atTerminal("scripts/cluster stop")
+	for _, s := range steps {
+		if err := s.check(func() outcome { return w.atTerminal(s.command) }); err != nil {
+			w.Error(err)
+		}
+	}
+}
+
+// atTerminal runs a shell command whose standard output is a terminal. Variables
+// carry over to the next command.
+func (w *world) atTerminal(command string) outcome {
+	screen, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
+	if err != nil {
+		w.Skipf("SKIPPED: no terminal: %v", err)
+	}
+	defer screen.Close()
+	number, err := unix.IoctlGetInt(int(screen.Fd()), unix.TIOCGPTN)
+	if err == nil {
+		err = unix.IoctlSetPointerInt(int(screen.Fd()), unix.TIOCSPTLCK, 0)
+	}
+	if err != nil {
+		w.Fatal(err)
+	}
+	terminal, err := os.OpenFile(fmt.Sprint("/dev/pts/", number), os.O_RDWR|unix.O_NOCTTY, 0)
+	if err != nil {
+		w.Fatal(err)
+	}
+	shown := make(chan string, 1)
+	go func() {
+		text, _ := io.ReadAll(screen) // ends with EIO when the terminal is closed
+		shown <- string(text)
+	}()
+	cmd := exec.Command("bash", "-c", "set -a; source ./.variables; trap 'export -p >.variables' EXIT\n"+command) // no time limit: it may compile
+	cmd.Dir, cmd.Env, cmd.Stdout = w.dir, append(os.Environ(), w.env...), terminal
+	got := w.finish(cmd)
+	terminal.Close()
+	got.stdout = <-shown
+	return got
+}

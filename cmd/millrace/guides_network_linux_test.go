@@ -1,0 +1,89 @@
+package main_test
+
+import (
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// networkGuides are the guides whose prompts name machines. A guide continues the one before it in its list.
+var networkGuides = [][]string{{"shared-cluster.md"}, {"standby.md", "upgrade.md"}}
+
+// onMachine begins a script. It mounts the machine's own disk at /srv and, on coordinators,
+// a shared disk at /mnt. It replaces scp by a copy to another machine's disk.
+const onMachine = `mount --bind "%[1]s/%[2]s" /srv && mount --bind "%[1]s/hosts" /etc/hosts && cd /srv/home || exit
+case %[2]s in head*) mount --bind "%[1]s/shared" /mnt || exit; esac
+unset XDG_STATE_HOME XDG_CONFIG_HOME
+export HOME=/srv/home MILLRACE_TEMP_DIR=/srv PATH="%[3]s:$PATH" LC_ALL=C
+scp() { [ "$1" != -r ] || shift; cp -r "$1" "%[1]s/${2%%:}/home"; }
+`
+
+func TestNetworkGuidesAsWritten(t *testing.T) {
+	t.Parallel()
+	needSQL(t)
+	if err := exec.Command("bwrap", "--unshare-user", "--disable-userns", "--ro-bind", "/", "/", "test", "-d", "/srv").Run(); err != nil {
+		t.Skipf("SKIPPED: the guides need bubblewrap: %v", err)
+	}
+	for _, names := range networkGuides {
+		t.Run(names[0], func(t *testing.T) {
+			var steps []guideStep
+			for _, name := range names {
+				steps = append(steps, readGuide(t, guides+name)...)
+			}
+			newNetwork(parallel(t, nil)).followGuideOnMachines(steps)
+		})
+	}
+}
+
+// addMachines gives each machine of the steps a network namespace, a host name and a disk.
+// It returns their shells, by name.
+func (n *network) addMachines(steps []guideStep) map[string]string {
+	shells, hosts := map[string]string{}, ""
+	for _, s := range steps {
+		if shells[s.machine] == "" {
+			hosts += n.host(s.machine) + " " + s.machine + "\n"
+			shells[s.machine] = n.on(s.machine, "sh")
+			n.write(s.machine+"/home/.profile", "")
+			n.write(s.machine+"/data/a.log", "one\ntwo\nthree\n")
+		}
+	}
+	n.write("hosts", hosts)
+	n.write("shared/.keep", "")
+	return shells
+}
+
+// followGuideOnMachines runs each step on the machine of its prompt.
+func (n *network) followGuideOnMachines(steps []guideStep) {
+	shells := n.addMachines(steps)
+	c := &cluster{world: n.world, members: map[string]*process{}}
+	for _, s := range steps {
+		script := fmt.Sprintf(onMachine, c.dir, s.machine, filepath.Dir(millrace))
+		command, background := strings.CutSuffix(s.command, " &")
+		if !background {
+			c.program = shells[s.machine]
+			if err := s.check(func() outcome { return c.run("-c", script+command) }); err != nil {
+				c.Fatalf("%v\n%s", err, c.logs())
+			}
+			continue
+		}
+		if earlier := c.members[s.machine]; earlier != nil { // a restart: the guide has told the process to exit
+			c.eventually("the process on "+s.machine+" exits", earlier.exited)
+		}
+		kind := strings.Fields(command)[1]
+		c.members[s.machine] = c.started(c.spawn(shells[s.machine], "-c", script+"exec "+command), kind)
+		if at := c.members[s.machine].said["gossip"]; kind == "worker" && !strings.HasSuffix(at, ":7403") {
+			c.Errorf("a worker gossips at %s, but the guide opens port 7403", at)
+		}
+	}
+}
+
+func (p *process) exited() bool {
+	select {
+	case <-p.done:
+		return true
+	default:
+		return false
+	}
+}

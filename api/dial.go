@@ -23,6 +23,7 @@ const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 func Dial(addr string, options ...DialOption) (*Client, error) {
 	all := []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDisableServiceConfig(), // or each connection first waits for a TXT record from DNS
 		grpc.WithDefaultCallOptions(
 			grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),

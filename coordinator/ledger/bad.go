@@ -24,12 +24,16 @@ const aloneAfter = 2
 func (t *task) ofSource() bool { return t.kind == plan.KindProcess && t.work.scans() }
 
 // wantsAll reports whether the batch needs a whole worker.
-func (t *task) wantsAll() bool { return t.alone && t.kind == plan.KindProcess }
+func (t *task) wantsAll() bool { return t.slots == allSlots && t.kind == plan.KindProcess }
 
 // shouldHalve reports whether a failed batch is halved now. A batch whose bounds the user chose or
 // can see uses up its attempts first.
 func (l *Ledger) shouldHalve(t *task) bool {
-	return t.divisible() && (t.lost == 0 || t.lost > aloneAfter) && (t.work.cutsAnywhere() || t.inherited > 0 || l.exhausted(t))
+	mayBeNeighbour := t.lost > 0 && t.lost <= aloneAfter // another batch may have crashed the worker
+	if !t.divisible() || mayBeNeighbour {
+		return false
+	}
+	return t.work.cutsAnywhere() || t.inherited > 0 || l.exhausted(t)
 }
 
 // divisible reports whether the batch may be halved at all. If the user's code sees batch bounds,
@@ -45,7 +49,10 @@ func (t *task) divisible() bool {
 // hasHalves reports whether the batch is a range of partitions that the ledger may cut in the middle.
 func (t *task) hasHalves() bool {
 	k := t.work
-	return k.partitioned() && t.to-t.from > 1 && !plan.Whole(k.plan) && !k.plan.Cut.GetSeen()
+	if !k.partitioned() || t.to-t.from == 1 {
+		return false
+	}
+	return !plan.Whole(k.plan) && !k.plan.Cut.GetSeen()
 }
 
 // allowsBad reports whether the job may set records aside.
@@ -87,14 +94,14 @@ func (l *Ledger) split(t *task, at []int64) {
 	k := t.work
 	l.record(&facts.RangeSplit{Range: t.rangeOf().Proto(), Cuts: at})
 	k.basis = l.state.Facts // the parts' leases depend on this fact
-	k.dropTask(t)
+	t.enter(taskDropped)
 	from, waits := t.from, !failures[t.lastErr.class].certain && t.lastErr.class != plan.ClassKilledMemory // waiting may help
 	var parts []*task
 	for _, to := range append(slices.Clone(at), int64(t.to)) {
 		n := l.addTask(k, from, plan.Position(to))
 		n.spent, n.inherited, n.firstFailure, n.lastErr, n.timedOut = t.spent, t.spent, t.firstFailure, t.lastErr, t.timedOut
 		n.partOf = t.origin()
-		n.lost, n.alone = min(t.lost, aloneAfter), t.alone
+		n.lost, n.slots = min(t.lost, aloneAfter), t.slots
 		for _, x := range t.excluded {
 			if x.class != plan.ClassNoRoom { // a part may fit where the whole did not
 				l.excludeFromTask(n, x)
@@ -123,15 +130,13 @@ func (l *Ledger) giveUp(t *task) {
 	case failures[t.lastErr.class].certain && k.durable.Batches > 0, k.doneAt() > t.firstFailure:
 		l.setAside(t)
 	default:
-		t.suspect, k.suspects = true, true
-		l.park(t)
+		l.park(t, taskSuspect)
 	}
 }
 
-// park makes a batch wait for the outcome of the stage's other batches.
-func (l *Ledger) park(t *task) {
-	t.work.unready(t)
-	t.parked, t.work.parked = true, true
+// park makes a batch wait for the outcomes of the stage's other batches, as parked or as a suspect.
+func (l *Ledger) park(t *task, as taskPhase) {
+	t.enter(as)
 	l.settleSuspects(t.work)
 }
 
@@ -145,7 +150,7 @@ func (l *Ledger) retrySuspects(k *work) {
 	}
 	k.suspects = false
 	for _, x := range k.tasks.List {
-		if t := x.Value; t.suspect {
+		if t := x.Value; t.phase == taskSuspect {
 			l.makeReady(t)
 		}
 	}
@@ -155,19 +160,15 @@ func (l *Ledger) retrySuspects(k *work) {
 // settleSuspects decides about the suspects once no other batch can run. They are set aside, unless
 // the stage has no success at all.
 func (l *Ledger) settleSuspects(k *work) {
-	active := func(x cut.Span[*task]) bool {
-		t := x.Value
-		return t.lease != nil || t.retryAt > l.now || !t.parked && l.leasable(t)
-	}
-	if _, _, more := l.uncut(k); !k.suspects || more || slices.ContainsFunc(k.tasks.List, active) {
+	if !k.suspects || l.maySucceed(k) {
 		return
 	}
 	for _, x := range slices.Clone(k.tasks.List) {
 		t := x.Value
-		if !t.suspect { // it may be parked as unneeded
+		if t.phase != taskSuspect {
 			continue
 		}
-		t.suspect = false
+		t.enter(taskUndecided)
 		if k.durable.Batches == 0 {
 			l.failJobBy(t, "no batch succeeded")
 			return
@@ -179,11 +180,25 @@ func (l *Ledger) settleSuspects(k *work) {
 	}
 }
 
+// maySucceed reports whether a batch of the stage runs, or will run without a decision about the
+// suspects.
+func (l *Ledger) maySucceed(k *work) bool {
+	willRun := func(x cut.Span[*task]) bool {
+		t := x.Value
+		if t.waitsForOthers() {
+			return false
+		}
+		return t.phase == taskLeased || t.retryAt > l.now || l.leasable(t)
+	}
+	_, _, uncut := l.uncut(k)
+	return uncut || slices.ContainsFunc(k.tasks.List, willRun)
+}
+
 // setAside turns a batch into dead letters, or fails the job if --max-bad is exceeded.
 func (l *Ledger) setAside(t *task) {
 	switch j := t.work.job; {
 	case t.unneeded():
-		l.park(t)
+		l.park(t, taskParked)
 	case uint64(j.badRecords())+1 <= j.maxBad(t.to-t.from, 1):
 		l.changeKind(t, plan.KindSetAside)
 	case t.indivisible:

@@ -41,15 +41,29 @@ func (k *work) noSuccess() bool { return k.durable.Batches == k.durable.EarlierB
 // countsForBreaker reports whether a failure of the task can indicate an outage. Dead letters
 // that are retried are expected to fail with the same error.
 func (t *task) countsForBreaker() bool {
-	k, j := t.work, t.work.job
-	retriesLetters := j.Before != nil || k.noSuccess() && k.durable.EarlierBatches > 0 && j.allowsBad()
-	switch {
-	case !t.ofSource() || retriesLetters || k.breaker.disabled:
+	switch k := t.work; {
+	case !t.ofSource() || k.retriesLetters() || k.breaker.disabled:
 		return false
 	case k.mayAllBeBad():
 		return !t.divisible()
 	}
 	return !t.usedUp()
+}
+
+// retriesLetters reports whether the stage may be running only records that were set aside before.
+// That is so in the retry of a done job, and in that of a failed one until a batch succeeds.
+func (k *work) retriesLetters() bool {
+	retriedWithoutSuccess := k.durable.EarlierBatches > 0 && k.noSuccess()
+	return k.job.Before != nil || retriedWithoutSuccess && k.job.allowsBad()
+}
+
+// suggestsBadData reports whether a batch's own data is the likely cause of its failure: the stage
+// has successes, and this batch fails for certain, fails again as a part, or fails while others succeed.
+func (t *task) suggestsBadData() bool {
+	if t.work.noSuccess() {
+		return false
+	}
+	return failures[t.lastErr.class].certain || t.inherited > 0 || t.work.doneAt() > t.firstFailure
 }
 
 // updateBreaker counts a failure. It opens the breaker after many equal errors, and doubles the
@@ -58,8 +72,7 @@ func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 	k, b := t.work, &t.work.breaker
 	b.origin = 0
 	if b.until == 0 {
-		// The batch's data is the likely cause if other batches succeed meanwhile.
-		if !k.noSuccess() && (t.inherited > 0 || failures[t.lastErr.class].certain || k.doneAt() > t.firstFailure) {
+		if t.suggestsBadData() {
 			return
 		}
 		b.add(t.from, t.to, api.Fingerprint(failure))
@@ -98,14 +111,19 @@ func (k *work) mayAllBeBad() bool {
 // trial, but only for a limited time, because the trial may hang.
 func (l *Ledger) breakerBlocks(k *work) bool {
 	b := &k.breaker
-	return b.until > 0 && (l.now < b.until || k.job.leases > len(k.duplicates) && l.now < b.began.Add(l.cfg.Stuck))
+	if b.until == 0 {
+		return false
+	}
+	trialRuns := k.job.leases > len(k.duplicates) && l.now < b.began.Add(l.cfg.Stuck)
+	return l.now < b.until || trialRuns
 }
 
 // trial returns the batch that best tests whether an outage is over: a new one, or the one with the
 // fewest failures. If mayAllBeBad holds, the parts of the last trial come first.
 func (l *Ledger) trial(k *work, w *workers.Worker) (found *task) {
+	fits := func(t *task) bool { return l.leasable(t) && l.fit(t, w).Kind == why.Nothing }
 	for _, t := range k.ready {
-		if k.mayAllBeBad() && t.origin() == k.breaker.origin && l.leasable(t) && l.fit(t, w).Kind == why.Nothing {
+		if k.mayAllBeBad() && t.origin() == k.breaker.origin && fits(t) {
 			return t
 		}
 	}
@@ -113,7 +131,7 @@ func (l *Ledger) trial(k *work, w *workers.Worker) (found *task) {
 		return t
 	}
 	for _, t := range k.ready {
-		if l.leasable(t) && (found == nil || t.spent <= found.spent) && l.fit(t, w).Kind == why.Nothing {
+		if (found == nil || t.spent <= found.spent) && fits(t) {
 			found = t
 		}
 	}

@@ -50,7 +50,7 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		if len(k.excluded) > 0 {
 			v.Unable = append(v.Unable, l.unfit(&task{work: k})...)
 		}
-		if k.isSerial() && len(k.tasks.List) > 0 && k.tasks.List[0].Value.lease != nil {
+		if k.isSerial() && len(k.tasks.List) > 0 && k.tasks.List[0].Value.phase == taskLeased {
 			t := k.tasks.List[0].Value
 			if v.Stats.Status = t.lease.read.GetStatus(); t.tries == 1 { // a retry doesn't show the failed attempt's status
 				v.Stats.Status = k.status
@@ -99,9 +99,9 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	leased, failed, suspects, first, lastError := 0, 0, 0, plan.Never, ""
 	for _, x := range k.tasks.List {
 		switch t := x.Value; {
-		case t.lease != nil:
+		case t.phase == taskLeased:
 			leased++
-		case t.suspect:
+		case t.phase == taskSuspect:
 			suspects++
 		case t.usedUp() && k.job.leases > 0: // it will not be retried
 		case t.retryAt > l.now:

@@ -101,7 +101,7 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 		spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
 		l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: spends})
 		l.decide(t, e.class, spends)
-	case !k.job.Phase.Over() && !t.parked: // an outage costs no attempt
+	case t.phase == taskUndecided: // an outage costs no attempt; the breaker may have failed the job
 		l.makeReady(t)
 	}
 	if row.excludes == fromStage {
@@ -132,19 +132,26 @@ func (l *Ledger) blameWorker(w *workers.Worker, t *task) {
 // remember adds a failed attempt to the task's history.
 func (t *task) remember(e attemptError, now plan.Time) {
 	row := &failures[e.class]
-	t.ran = t.ran || t.runsOnce() && row.fallback != failJob // with failJob, the program could not start
+	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class) // that worker could not start the program
 	if row.free {
 		t.lost++
-		t.alone = t.alone || t.lost >= aloneAfter
 	} else {
 		t.lost = 0
 	}
-	if t.kind < plan.KindHalve || row.ends {
-		if t.indivisible && !row.ends {
-			e.failure, e.attempt = t.lastErr.failure, t.lastErr.attempt // the earlier error names the record
-		}
+	if t.lost >= aloneAfter {
+		t.slots = allSlots
+	}
+	switch {
+	case row.ends:
 		t.lastErr = e
-	} else if row.spends && failures[t.lastErr.class].fallback == failJob { // the earlier error describes only its worker
+	case t.kind >= plan.KindHalve: // the search is about the failure of processing, so that one stays
+		if plan.Replaces(t.lastErr.class, row.spends) {
+			t.lastErr = e
+		}
+	case t.indivisible: // the earlier error names the record
+		e.failure, e.attempt = t.lastErr.failure, t.lastErr.attempt
+		t.lastErr = e
+	default:
 		t.lastErr = e
 	}
 	t.timedOut = t.timedOut || e.class == plan.ClassKilledTime
@@ -172,8 +179,8 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 // retry schedules another attempt at a batch that keeps its range, if it has an attempt left.
 func (l *Ledger) retry(t *task, spends bool) {
 	switch {
-	case t.lastErr.class == plan.ClassKilledMemory && !t.alone:
-		t.alone = true // it gets all of a worker's memory
+	case t.lastErr.class == plan.ClassKilledMemory && t.slots != allSlots:
+		t.slots = allSlots // it gets all of a worker's memory
 		l.makeReady(t)
 	case !spends:
 		l.makeReady(t)
@@ -256,51 +263,6 @@ func (l *Ledger) excludeFromTask(t *task, x exclusion) {
 	}
 }
 
-// attempts is the number of attempts that each batch has.
-func (j *job) attempts() uint32 {
-	if most := j.Settings.MaxAttempts; most > 0 {
-		return most
-	}
-	return 4
-}
-
-// lostStreams is how often in a row a stream may be lost with its worker. It exceeds MaxLost
-// because a stream runs much longer than a batch.
-const lostStreams = 10
-
-// leastCommits and leastPlacings are the minimum attempts of the two commit steps. Moving files
-// into place is retried for minutes, because the old output may be partly gone.
-const leastCommits, leastPlacings = 4, 20
-
-// exhausted reports whether a batch has no attempt left, or a retry would be useless. A part gets
-// up to two attempts of its own, because its inherited failures may be another part's fault.
-func (l *Ledger) exhausted(t *task) bool {
-	row, most := &failures[t.lastErr.class], t.work.job.attempts()
-	own := max(most, t.inherited+min(most, 2))
-	switch {
-	case t.work.job.placing():
-		return t.spent >= max(most, leastPlacings)
-	case t.work.commits():
-		return t.spent >= max(most, leastCommits)
-	case t.kind == plan.KindPlan && t.lastErr.class == plan.ClassKilledTime:
-		return t.spent >= timedPlans
-	case t.kind >= plan.KindHalve: // lastErr is the failure of processing, not of this lease
-		return t.spent >= most
-	case t.work.partitioned():
-		return row.certain || t.spent >= own
-	case !t.ofSource():
-		return row.certain || t.spent >= most
-	case t.work.isSerial() && t.work.job.Settings.MaxAttempts == 0: // a stream waits out an outage
-		return row.certain || row.free && t.lost >= lostStreams
-	}
-	return row.certain || row.free && t.lost > l.cfg.MaxLost || t.spent >= own
-}
-
-// overBudget reports whether the job has exceeded its retry budget.
-func (j *job) overBudget() bool {
-	return j.Settings.Limits.GetRetryBudget() > 0 && uint64(j.Retries-j.EarlierRetries) > j.Settings.Limits.GetRetryBudget()
-}
-
 // FailedForGood is the reason of a job that failed with a permanent error. The worker's error is
 // the full explanation.
 const FailedForGood = "a batch failed for good"
@@ -319,35 +281,44 @@ func spentReason(t *task) string {
 	return "a batch failed" + times
 }
 
-// failJobBy fails a job because of a batch. It reports the batch's first error, which is usually
-// the cause, unless a later one names the bad record. A batch that may be unneeded is parked
-// instead.
+// failJobBy fails a job because of a batch. A batch that may be unneeded is parked instead.
 func (l *Ledger) failJobBy(t *task, reason string) {
 	if t.unneeded() {
-		l.park(t)
+		l.park(t, taskParked)
 		return
 	}
 	k, last := t.work, &t.lastErr
 	fault := &facts.Fault{Class: last.class, Reason: reason, Detail: last.failure, Spent: t.spent >= k.job.attempts() || k.job.overBudget()}
 	t.describeIn(fault)
-	explained := func(c plan.Class) bool { return failures[c].fallback == failJob && !l.cfg.LoneWorker } // by the reason argument
-	x := k.durable.Failed.Get(t.from, t.to)
-	if x != nil && x.Value.Detail != nil && last.class != plan.ClassFatal && !explained(last.class) && !explained(x.Value.Class) && !t.indivisible {
-		fault.Class, fault.Detail, fault.Attempt = x.Value.Class, x.Value.Detail, 1
+	if first := l.firstCause(t); first != nil {
+		fault.Class, fault.Detail, fault.Attempt = first.Class, first.Detail, 1
 	}
 	l.endJob(k.job, state.PhaseFailed, fault)
 }
 
-// unneeded reports whether earlier batches may satisfy the job's LIMIT without this one.
-func (t *task) unneeded() bool {
-	k := t.work
-	return k.plan != nil && k.plan.PrefixLimit != nil && t.from > k.durable.Front
+// firstCause returns the first logged error of a batch, which is usually the cause of the later
+// ones. It returns nil if there is none, or if the last error says more.
+func (l *Ledger) firstCause(t *task) *state.Failure {
+	x := t.work.durable.Failed.Get(t.from, t.to)
+	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.LoneWorker } // see noWorkerReason
+	switch last := t.lastErr.class; {
+	case x == nil || x.Value.Detail == nil:
+		return nil
+	case last == plan.ClassFatal || t.indivisible: // the last error is final, or names the bad record
+		return nil
+	case inReason(last) || inReason(x.Value.Class):
+		return nil
+	}
+	return &x.Value
 }
+
+// unneeded reports whether earlier batches may satisfy the job's LIMIT without this one.
+func (t *task) unneeded() bool { return t.work.limited() && t.from > t.work.durable.Front }
 
 // unpark retries a parked batch once the job depends on it.
 func (l *Ledger) unpark(k *work) {
 	if i := k.tasks.After(k.durable.Front); i < len(k.tasks.List) {
-		if t := k.tasks.List[i].Value; t.parked && !t.suspect && t.from == k.durable.Front {
+		if t := k.tasks.List[i].Value; t.phase == taskParked && t.from == k.durable.Front {
 			l.makeReady(t)
 			l.checkExcluded(t)
 		}
@@ -381,13 +352,7 @@ func (l *Ledger) backOff(t *task) {
 	} else if n < 16 {
 		wait = min(l.cfg.BackoffMin<<n, wait)
 	}
-	l.waitFor(t, l.jitter(wait))
-}
-
-// waitFor schedules taskDue after a delay.
-func (l *Ledger) waitFor(t *task, d time.Duration) {
-	t.retryAt = l.now.Add(d)
-	l.schedule(t.retryAt, func() { l.taskDue(t) })
+	l.delay(t, l.jitter(wait))
 }
 
 // jitter returns a random duration up to d. It uses the step's seed and the SplitMix64 finalizer.
@@ -397,23 +362,6 @@ func (l *Ledger) jitter(d time.Duration) time.Duration {
 	z = (z ^ z>>30) * 0xbf58476d1ce4e5b9
 	z = (z ^ z>>27) * 0x94d049bb133111eb
 	return time.Duration((z^z>>31)%uint64(d)) + 1
-}
-
-// taskDue handles the end of a batch's backoff, or of one of its exclusions.
-func (l *Ledger) taskDue(t *task) {
-	k := t.work
-	if !k.has(t) || t.lease != nil || t.parked {
-		return
-	}
-	switch {
-	case t.retryAt > l.now:
-		return
-	case t.usedUp():
-		l.abandon(t)
-	default:
-		l.makeReady(t)
-	}
-	l.requeue(k.job)
 }
 
 // checkAllExcluded applies checkExcluded to all jobs that have excluded a worker. Call it when a
@@ -434,7 +382,7 @@ func (l *Ledger) checkStageExcluded(k *work) {
 // of its exclusions decides what happens.
 func (l *Ledger) checkExcluded(t *task) {
 	k := t.work
-	if t.lease != nil || t.parked || len(t.excluded)+len(k.excluded) == 0 || !k.has(t) {
+	if !t.pending() || len(t.excluded)+len(k.excluded) == 0 {
 		return
 	}
 	left, class, fence := failJob, plan.ClassUnable, plan.Fence{}
@@ -463,7 +411,6 @@ func (l *Ledger) checkExcluded(t *task) {
 			l.failJobBy(t, "there is no room for a batch on any worker's disk")
 			return
 		}
-		k.unready(t)
 		l.backOff(t)
 	}
 	l.checkExcluded(t) // the lifted exclusions may be those of workers that have left
@@ -473,7 +420,8 @@ func (l *Ledger) checkExcluded(t *task) {
 // set.
 func (l *Ledger) hasCandidate(t *task, away bool) bool {
 	return l.fleet.Some(func(w *workers.Worker) bool {
-		if !w.Expected || w.Draining || w.Cordoned || !w.Attached && !away {
+		reachable := w.Attached || away && w.Expected
+		if !reachable || w.Draining || w.Cordoned {
 			return false
 		}
 		return w.Session == 0 || l.canRun(t, w).Kind == why.Nothing // its processors are unknown until it attaches

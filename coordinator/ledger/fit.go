@@ -117,7 +117,13 @@ type exclusion struct {
 }
 
 func (x *exclusion) applies(w *workers.Worker, now plan.Time) bool {
-	return x.worker == w.Worker && now < x.until && (x.until != plan.Never || x.incarnation == w.Incarnation)
+	if x.worker != w.Worker {
+		return false
+	}
+	if x.until == plan.Never {
+		return x.incarnation == w.Incarnation
+	}
+	return now < x.until
 }
 
 type exclusions []exclusion

@@ -170,11 +170,19 @@ func (l *Ledger) spreads(t *task) bool {
 	return t.lone() && (t.work.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
 }
 
+// takesFreeSlots reports whether a batch that spreads gets all free slots of its worker. Those
+// slots make it the first to be preempted. So it gets only one once that has happened, or if it
+// can't run again while other users may come.
+func (l *Ledger) takesFreeSlots(t *task) bool {
+	mayRiskPreemption := !t.runsOnce() || l.cfg.LoneWorker
+	return l.spreads(t) && t.slots == usualSlots && mayRiskPreemption
+}
+
 // grant leases a batch to a worker. Every new lease starts here; adopt takes over existing leases.
 func (l *Ledger) grant(t *task, w *workers.Worker) {
 	l.lastLease++
 	k, slots := t.work, 1
-	if t.wantsAll() || l.spreads(t) && !t.preempted && (!t.runsOnce() || l.cfg.LoneWorker) {
+	if t.wantsAll() || l.takesFreeSlots(t) {
 		slots = w.Free()
 		if u := k.job.user; u.quota > 0 && !t.wantsAll() {
 			slots = min(slots, u.quota-u.slots)
@@ -221,9 +229,9 @@ func (l *Ledger) bytesOf(t *task) int64 {
 
 // assign creates a lease, and charges it to its worker, job and user.
 func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int) *lease {
-	x := &lease{fence: fence, task: t, worker: w, granted: l.now, slots: slots, limit: l.timeout(t)}
+	x := &lease{fence: fence, task: t, kind: t.kind, worker: w, granted: l.now, slots: slots, limit: l.timeout(t)}
 	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
-	t.work.unready(t)
+	t.enter(taskLeased)
 	t.lease, t.tries = x, t.tries+1
 	l.leases[fence], l.lastGrant = x, l.now
 	h := l.loads[w]
@@ -350,7 +358,7 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	if x.duplicate {
 		t.work.duplicates = without(t.work.duplicates, x)
 	} else {
-		t.lease = nil
+		t.enter(taskUndecided)
 	}
 	l.fleet.Return(w, x.slots)
 	l.updateCrowded(w)
@@ -456,10 +464,10 @@ func (l *Ledger) cancelRange(k *work, from, to plan.Position, reason string) {
 	}
 	for i := k.tasks.After(from); i < len(k.tasks.List) && k.tasks.List[i].From < to; i = k.tasks.After(from) {
 		t := k.tasks.List[i].Value
-		if t.lease != nil {
+		if t.phase == taskLeased {
 			l.end(t.lease, superseded, reason)
 		}
-		k.dropTask(t)
+		t.enter(taskDropped)
 		if k.kind == plan.KindMerge {
 			continue
 		}

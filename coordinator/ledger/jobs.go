@@ -1,7 +1,6 @@
 package ledger
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -58,7 +57,7 @@ type work struct {
 	tasks      cut.Spans[*task]
 	duplicates []*lease // leases whose ranges other tasks also process
 	raced      cut.Set  // ranges that have had speculative execution, which happens once
-	ready      []*task  // tasks that wait for a worker, by position
+	ready      []*task  // the tasks in taskReady, by position
 
 	// withheld is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.
@@ -70,7 +69,7 @@ type work struct {
 	tooManyInputs bool                // it reads more than MaxOutputs
 	pace          pace
 	breaker       breaker
-	parked        bool       // a task is or was parked
+	parked        bool       // a task is or was parked, or a suspect
 	suspects      bool       // a task may be a suspect
 	recent        [2]success // of two different workers, the latest first
 	status        string     // of a stream, as last reported by any of its leases
@@ -82,38 +81,11 @@ type success struct {
 	at     plan.Time
 }
 
-// task is an unfinished batch with its history of failures.
-type task struct {
-	work      *work
-	kind      plan.Kind
-	from, to  plan.Position
-	number    uint32
-	tries     uint32 // leases so far
-	lease     *lease // the active lease, or nil
-	retryAt   plan.Time
-	preempted bool   // it was preempted, and takes only one slot from now on
-	ran       bool   // it may start only once, and has started
-	parked    bool   // it has no attempt left, and waits for other batches
-	spent     uint32 // attempts spent in its current kind
-	lost      uint32 // how often in a row it was lost with its worker
-	excluded  exclusions
-
-	// For bisection:
-	lastErr         attemptError
-	processFailures uint32    // attempts spent before its kind changed
-	partOf          uint32    // the number of the original batch
-	inherited       uint32    // attempts spent before it was split off
-	firstFailure    plan.Time // of the task or of its original batch
-	timedOut        bool      // an attempt ran too long
-	indivisible     bool      // a worker found no place to cut it
-	alone           bool      // it needs a whole worker
-	suspect         bool      // it is parked until another batch succeeds
-}
-
 // lease is a worker's right to attempt a task.
 type lease struct {
 	fence      plan.Fence
 	task       *task
+	kind       plan.Kind // as granted; the task of a duplicate may have another kind by now
 	worker     *workers.Worker
 	granted    plan.Time
 	slots      int
@@ -200,7 +172,8 @@ func (l *Ledger) beginWork(j *job) {
 	for _, x := range g.Failed.List {
 		t := l.addTask(k, x.From, x.To)
 		t.spent, t.firstFailure, t.lastErr = x.Value.Spent, l.now, attemptError{class: x.Value.Class, failure: x.Value.Detail}
-		t.ran = t.runsOnce() && t.spent > 0 && (!j.allowsBad() || t.lastErr.class == plan.ClassExpired) // otherwise it may be a new half
+		mayBeNewHalf := j.allowsBad() && t.lastErr.class != plan.ClassExpired // a half inherits a failure without having run
+		t.ran = t.runsOnce() && t.spent > 0 && !mayBeNewHalf
 		l.backOff(t)
 	}
 }
@@ -223,9 +196,12 @@ func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
 	}
 	large := before.Bytes / int64(l.cfg.MergeFanIn) // a merge would only copy a larger output
 	list := before.Done.List
+	joins := func(first, next int) bool { // a retry must still be able to undo the set-aside ranges
+		return list[next].Value.GetBytes() <= large && !before.Aside.Overlaps(list[first].From, list[next].To)
+	}
 	for i := 0; i < len(list); {
 		n := i
-		for n < len(list) && n-i < l.cfg.MergeFanIn && list[n].Value.GetBytes() <= large && !before.Aside.Overlaps(list[i].From, list[n].To) {
+		for n < min(len(list), i+l.cfg.MergeFanIn) && joins(i, n) {
 			n++
 		}
 		if n-i >= 2 {
@@ -234,60 +210,6 @@ func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
 		i = max(n, i+1)
 	}
 	return runs
-}
-
-func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
-	k.job.batches++
-	t := &task{work: k, kind: k.kind, from: from, to: to, number: k.job.batches}
-	for _, x := range k.duplicates { // programs name their files by the attempt number
-		if x.task.from < to && from < x.task.to {
-			t.tries = max(t.tries, x.task.tries)
-		}
-	}
-	k.free.Cut(from, to)
-	k.tasks.Put(from, to, t)
-	return t
-}
-
-// dropTask removes a task that is done or will be cut again.
-func (k *work) dropTask(t *task) {
-	k.unready(t)
-	if i := k.tasks.After(t.from); i < len(k.tasks.List) && k.tasks.List[i].Value == t {
-		k.tasks.Remove(i, i+1)
-	}
-}
-
-// has reports whether the task still belongs to the stage. An ended stage has no tasks.
-func (k *work) has(t *task) bool {
-	x := k.tasks.Get(t.from, t.to)
-	return x != nil && x.Value == t
-}
-
-func (k *work) readyIndex(t *task) (int, bool) {
-	return slices.BinarySearchFunc(k.ready, t, func(a, b *task) int { return cmp.Compare(a.from, b.from) })
-}
-
-func (l *Ledger) makeReady(t *task) {
-	t.retryAt, t.parked, t.suspect = 0, false, false
-	if t.usedUp() {
-		l.waitFor(t, 1) // abandon may end the job, so it runs in a later step
-		return
-	}
-	if i, found := t.work.readyIndex(t); !found {
-		t.work.ready = slices.Insert(t.work.ready, i, t)
-	}
-	l.newWork = true
-}
-
-func (k *work) unready(t *task) {
-	if i, found := k.readyIndex(t); found {
-		k.ready = slices.Delete(k.ready, i, i+1)
-	}
-}
-
-// rangeOf returns the task's range.
-func (t *task) rangeOf() plan.Range {
-	return plan.Range{Job: t.work.job.ID, Stage: t.work.stage, From: t.from, To: t.to}
 }
 
 // requeue puts a job into the right queue, or takes it out. Call it after any change to the job.
@@ -299,7 +221,8 @@ func (l *Ledger) requeue(j *job) {
 	if ready && j.queue == nil {
 		l.enqueue(j)
 	}
-	if j.reserved != nil && (!ready || j.user.full() || !l.needsAll(j, j.reserved)) {
+	mayLease := ready && !j.user.full()
+	if j.reserved != nil && (!mayLease || !l.needsAll(j, j.reserved)) { // the worker would run empty for nothing
 		l.unreserve(j)
 	}
 }
@@ -346,13 +269,19 @@ func (l *Ledger) endJob(j *job, phase state.Phase, why *facts.Fault) {
 	l.closeJob(j)
 }
 
-// resumable reports whether a job could be continued if it failed now. The last step of a commit
-// can't: it follows a listing of the output folder, which would be stale by then.
+// resumable reports whether a job could be continued if it failed now.
 func (j *job) resumable() bool {
-	if j.Settings.Once || j.Settings.Stream || j.PlanOnly || j.Uploading || j.Before != nil {
+	switch s := j.Settings; {
+	case s.Once: // its reader has consumed a part of the result
+		return false
+	case s.Stream || j.work.isSerial(): // a new job continues from its checkpoint instead
+		return false
+	case j.PlanOnly || j.Uploading: // it has no batches
+		return false
+	case j.Before != nil: // it returns to its earlier result
 		return false
 	}
-	return !j.work.isSerial() && !j.work.places()
+	return !j.work.places() // that step follows a listing of the output folder, which would be stale by then
 }
 
 // places reports whether the stage moves the job's files into the output folder.

@@ -1,16 +1,3 @@
-// Package ledger schedules jobs: it cuts batches, leases them to workers, and decides what each
-// failure means. It is deterministic and does no I/O. [Ledger.Step] takes an event, the time and a
-// random seed, and returns what the shell must do.
-//
-// A fact changes the [state.State] at once, and changes each replica when it reads the log. A
-// promise is an order that others rely on, so the shell holds it until all earlier facts are
-// durable. Sessions, leases and speeds exist only in the leader's memory; a new leader learns them
-// from the workers.
-//
-// To follow a failing batch, read outcome, then fail and decide in failures.go, then bad.go.
-// docs/architecture.md says where each of the other rules is.
-//
-// This package is not part of the public API, and makes no compatibility promise.
 package ledger
 
 import (

@@ -18,7 +18,10 @@ func (k *work) runsOnce() bool {
 	usersCode := func(name string) bool {
 		return strings.HasPrefix(name, program) || strings.HasPrefix(name, "function:")
 	}
-	return k.job.Settings.MaxAttempts == 1 && k.kind == plan.KindProcess && !k.isSerial() && slices.ContainsFunc(k.plan.Requires, usersCode)
+	if k.kind != plan.KindProcess || k.isSerial() {
+		return false
+	}
+	return k.job.Settings.MaxAttempts == 1 && slices.ContainsFunc(k.plan.Requires, usersCode)
 }
 
 // runsOnce reports whether the task may be started only once.
@@ -41,7 +44,7 @@ func (l *Ledger) abandon(t *task) {
 	j, interrupted := t.work.job, t.lastErr.class == plan.ClassExpired
 	switch {
 	case interrupted && j.leases > 0:
-		l.waitFor(t, time.Second)
+		l.delay(t, time.Second)
 	case interrupted:
 		l.failJobBy(t, strings.TrimSuffix("a batch was interrupted, and --retries 0 forbids a second attempt: "+t.lastErr.reason, ": "))
 	case !j.allowsBad() || !failures[t.lastErr.class].spends:

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -35,7 +36,7 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 	}
 	refused := ""
 	if plan.Succeeded(o.Class) {
-		refused = l.whyStale(fence, o.Kind, r)
+		refused = cmp.Or(l.whyStale(fence, o.Kind, r), x.whyNotOf(o))
 	}
 	if refused != "" && (l.state.Holds(r, o.Output.GetObject()) || l.state.HoldsLetters(r.Job, o.Letters.GetObject())) {
 		l.promise(Acknowledge{w.Worker, w.Session, fence, ""}) // a repeated report of the winner
@@ -55,16 +56,35 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 		}
 	case plan.Succeeded(o.Class):
 		l.batchDone(x, w, o)
-	case x != nil && elapsed > 0 && (o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
-		l.end(x, stopped, "")
-	case x != nil && (x.readopted || o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
-		l.end(x, returned, "")
-	case x != nil && o.Class == plan.ClassFatal && len(o.Failure.GetWidenings()) > 0 && !x.duplicate && x.task.mayRestart() && !x.task.unneeded():
-		l.restart(x, o)
 	case x != nil:
-		l.end(x, reported, "")
-		l.fail(x, attemptError{class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: fence}, x.slotTime(elapsed))
+		l.batchFailed(x, o)
 	}
+}
+
+// batchFailed handles an outcome of an active lease that is not a success.
+func (l *Ledger) batchFailed(x *lease, o *pb.Outcome) {
+	elapsed := o.Elapsed.AsDuration()
+	handedBack := o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled
+	switch {
+	case handedBack && elapsed > 0:
+		l.end(x, stopped, "")
+	case handedBack || x.readopted:
+		l.end(x, returned, "")
+	case asksForWiderTypes(o) && x.restartsJob():
+		l.restart(x, o)
+	default:
+		l.end(x, reported, "")
+		l.fail(x, attemptError{class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: x.fence}, x.slotTime(elapsed))
+	}
+}
+
+// whyNotOf returns a reason to refuse an outcome that carries the fence of the active lease x, but
+// reports other work. Only a faulty worker sends one. It returns "" if they match, or x is nil.
+func (x *lease) whyNotOf(o *pb.Outcome) string {
+	if x == nil || o.Kind == x.kind && plan.RangeOf(o.Range) == x.task.rangeOf() {
+		return ""
+	}
+	return "its lease was granted for other work"
 }
 
 // whyStale returns why an attempt can't count or continue, or "" if it can.
@@ -81,10 +101,16 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	if f.Basis < l.state.Job(r.Job).Basis {
 		return "it predates the job's retry or restart"
 	}
-	if k := l.jobs[r.Job].work; k.stage != r.Stage || k.kind != kind && (k.kind != plan.KindProcess || kind < plan.KindHalve) {
+	if k := l.jobs[r.Job].work; k.stage != r.Stage || !k.grants(kind) {
 		return "it was not requested"
 	}
 	return ""
+}
+
+// grants reports whether the stage has leases of a kind. Processing also has those that search for
+// bad records.
+func (k *work) grants(kind plan.Kind) bool {
+	return kind == k.kind || k.kind == plan.KindProcess && kind >= plan.KindHalve
 }
 
 // batchDone records a successful attempt, or passes on the cuts that a KindHalve lease found.
@@ -134,7 +160,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
 	if k.kind == plan.KindMerge && j.MayRestart() { // dropReleased won't know these names
 		l.dropOutputs(k.durable.Done.List, r.From, r.To)
 	}
-	if g := k.durable; l.now.Sub(j.timeLogged) >= time.Second || g.Done.Size+r.To-r.From == g.Width || k.plan != nil && k.plan.PrefixLimit != nil {
+	if l.now.Sub(j.timeLogged) >= time.Second || k.mayEndWith(r) { // the job's last fact must have all of its time
 		f.Time = l.takeSlotTime(j)
 	}
 	if o.Class == plan.ClassDoneWithSkips {
@@ -150,6 +176,14 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
 	l.packLetters(j)
 	l.advance(j, k, o)
 }
+
+// mayEndWith reports whether a range that is about to be done can be the stage's last.
+func (k *work) mayEndWith(r plan.Range) bool {
+	return k.durable.Done.Size+r.To-r.From == k.durable.Width || k.limited()
+}
+
+// limited reports whether the stage ends once it has enough records for a LIMIT.
+func (k *work) limited() bool { return k.plan != nil && k.plan.PrefixLimit != nil }
 
 // replace cancels the stream that a job has taken over, and all earlier replacements of it.
 func (l *Ledger) replace(by *job) {

@@ -27,7 +27,7 @@ func (l *Ledger) preempt() {
 		s.preemptAt, s.owed = l.now.Add(l.cfg.PreemptAfter), x != nil
 		if x != nil {
 			x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
-			x.task.preempted = true
+			x.task.slots = max(x.task.slots, oneSlot)
 			if x.task.wantsAll() {
 				l.loads[x.worker].sharedUntil = l.now.Add(l.preemptAfter(x))
 			}
@@ -69,8 +69,11 @@ func (l *Ledger) preemptAfter(x *lease) time.Duration {
 // ahead, or the two users would only swap places.
 func (l *Ledger) mustYield(x *lease, s *share) bool {
 	j := x.task.work.job
-	return x.running && j.user.running >= s.user.running+2 && j.Settings.Priority <= s.priority &&
-		!x.task.work.commits() && l.now.Sub(max(x.began, s.since)) >= l.preemptAfter(x)
+	if !x.running || x.task.work.commits() { // a commit that stops leaves the output half replaced
+		return false
+	}
+	outranked := j.user.running >= s.user.running+2 && j.Settings.Priority <= s.priority
+	return outranked && l.now.Sub(max(x.began, s.since)) >= l.preemptAfter(x)
 }
 
 func (l *Ledger) compareVictims(a, b *lease) int {
@@ -97,7 +100,8 @@ func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
 	stays := func(x *lease) bool {
 		return !l.mustYield(x, s) || x.task.work.job.user.running-w.Taken+1 < s.user.running+w.Slots
 	}
-	return h.reservedBy != nil && h.reservedBy.share == s && l.now >= h.sharedUntil && l.occupied(w) && !slices.ContainsFunc(h.leases, stays)
+	reserved := h.reservedBy != nil && h.reservedBy.share == s && l.now >= h.sharedUntil
+	return reserved && l.occupied(w) && !slices.ContainsFunc(h.leases, stays)
 }
 
 // recallStalled recalls leases that have waited at a worker for long, behind batches that may never

@@ -86,7 +86,7 @@ func (l *Ledger) speculate(t *task, w *workers.Worker) {
 		k.raced.Add(t.from, t.to)
 	}
 	l.detachLease(t)
-	k.dropTask(t)
+	t.enter(taskDropped)
 	k.free.Add(t.from, t.to)
 	next := l.cutFor(k, w, t.from, t.to)
 	l.grant(l.addTask(k, next.from, next.to), w)
@@ -98,7 +98,7 @@ func (l *Ledger) speculate(t *task, w *workers.Worker) {
 func (l *Ledger) detachLease(t *task) {
 	t.lease.duplicate = true
 	t.work.duplicates = append(t.work.duplicates, t.lease)
-	t.lease = nil
+	t.enter(taskUndecided)
 }
 
 // splitSilent halves batches that make no progress while their expected duration is unknown. Free
@@ -107,16 +107,34 @@ func (l *Ledger) splitSilent(j *job) {
 	k := j.work
 	for i := 0; i < len(k.tasks.List) && l.fleet.Free > 0; i++ {
 		t := k.tasks.List[i].Value
-		if !t.ofSource() || t.indivisible || !k.cutsAnywhere() || k.runsOnce() && !j.allowsBad() || t.lease == nil || l.stuckAfter(t) > 0 || j.Settings.Limits.GetBatchTimeout().AsDuration() > 0 {
-			continue
-		}
-		if x := t.lease; x.started && l.now.Sub(x.progressAt) > l.cfg.Stuck {
+		if t.phase == taskLeased && l.maySplitSilent(t) && l.silentFor(t.lease) > l.cfg.Stuck {
 			t.timedOut = true
 			l.detachLease(t)
 			l.changeKind(t, plan.KindHalve)
 			l.requeue(j)
 		}
 	}
+}
+
+// maySplitSilent reports whether splitSilent is responsible for a batch: its parts may run beside
+// it, and no time limit will stop it.
+func (l *Ledger) maySplitSilent(t *task) bool {
+	k := t.work
+	switch {
+	case !t.ofSource() || t.indivisible || !k.cutsAnywhere():
+		return false
+	case k.runsOnce() && !k.job.allowsBad(): // the parts would run its records a second time
+		return false
+	}
+	return l.stuckAfter(t) == 0 && !k.job.hasTimeout()
+}
+
+// silentFor returns how long a lease has made no progress; 0 before its start.
+func (l *Ledger) silentFor(x *lease) time.Duration {
+	if !x.started {
+		return 0
+	}
+	return l.now.Sub(x.progressAt)
 }
 
 // slowest returns the batch on which w would save the most time. It returns nil if none is worth
@@ -145,10 +163,23 @@ func (l *Ledger) slowest(w *workers.Worker, jobs []*job, slots int) (found *task
 // raceDivisor limits speculative execution to half of the slots.
 const raceDivisor = 2
 
+// mayRace reports whether a batch runs, and may get a speculative attempt.
+func (t *task) mayRace() bool {
+	switch k := t.work; {
+	case t.phase != taskLeased || t.lease.waits():
+		return false
+	case k.isSerial() || k.job.Settings.Stream: // a stream is slow because it waits for its input
+		return false
+	case t.firstFailure > 0: // its data is the likely cause, not its worker
+		return false
+	}
+	return !t.work.raced.Overlaps(t.from, t.to)
+}
+
 // timeSaved returns how much sooner w would finish a running batch, or 0 if the gain is too small.
 func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
 	x := t.lease
-	if t.work.isSerial() || t.work.job.Settings.Stream || t.firstFailure > 0 || x == nil || x.worker == w || x.waits() || t.work.raced.Overlaps(t.from, t.to) {
+	if !t.mayRace() || x.worker == w {
 		return 0
 	}
 	if age := l.now.Sub(x.granted); t.kind == plan.KindPlan && age > l.cfg.Stuck && l.fit(t, w).Kind == why.Nothing {
@@ -202,20 +233,32 @@ func (l *Ledger) progress(x *lease, p *pb.Progress) {
 		k.status = p.Status
 		l.notifyJob(k.job.ID)
 	}
-	if !x.started || p.Records != x.read.GetRecords() || p.Bytes != x.read.GetBytes() || p.Status != x.read.GetStatus() {
+	if !x.started || !sameProgress(p, x.read) {
 		x.started, x.read, x.progressAt = true, p, l.now
 		l.estimatePace(x)
 		return
 	}
-	t := x.task
-	patience, still := l.stuckAfter(t), l.now.Sub(x.progressAt)
-	if patience > 0 && still > patience && !l.catchingUp() && !x.duplicate && t.work.job.Settings.Limits.GetBatchTimeout().AsDuration() == 0 {
-		reason := fmt.Sprintf("the batch has read nothing for %v", why.Shown(still))
-		if usual := t.slowDuration(); usual > 0 {
+	if l.isStuck(x) {
+		reason := fmt.Sprintf("the batch has read nothing for %v", why.Shown(l.silentFor(x)))
+		if usual := x.task.slowDuration(); usual > 0 {
 			reason += fmt.Sprintf(", while batches of its size take %v", why.Shown(usual))
 		}
 		l.end(x, stuck, reason+" (--timeout allows more time)")
 	}
+}
+
+func sameProgress(a, b *pb.Progress) bool {
+	return a.GetRecords() == b.GetRecords() && a.GetBytes() == b.GetBytes() && a.GetStatus() == b.GetStatus()
+}
+
+// isStuck reports whether a lease has made no progress for so long that the ledger ends it. A
+// duplicate may continue, because other leases already cover its range.
+func (l *Ledger) isStuck(x *lease) bool {
+	if l.catchingUp() || x.duplicate || x.task.work.job.hasTimeout() {
+		return false
+	}
+	patience := l.stuckAfter(x.task)
+	return patience > 0 && l.silentFor(x) > patience
 }
 
 // estimatePace guesses a stage's pace from a running batch, if there is no measurement yet.
@@ -247,8 +290,11 @@ func (l *Ledger) stuckAfter(t *task) time.Duration {
 // blocksOthers reports whether a batch needs a limit even if its duration is unknown: it has a whole
 // worker, or parked batches wait for it and it can't be halved.
 func (t *task) blocksOthers() bool {
-	parked := func(x cut.Span[*task]) bool { return x.Value.parked }
-	return t.alone || t.indivisible && t.work.parked && slices.ContainsFunc(t.work.tasks.List, parked)
+	if t.slots == allSlots {
+		return true
+	}
+	waits := func(x cut.Span[*task]) bool { return x.Value.waitsForOthers() }
+	return t.indivisible && t.work.parked && slices.ContainsFunc(t.work.tasks.List, waits)
 }
 
 // stuckTimes is the multiple of its slow duration after which a batch is stuck.

@@ -2,11 +2,23 @@ package ledger
 
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // mayRestart reports whether an attempt at the task can make its job start again.
 func (t *task) mayRestart() bool { return t.ofSource() && t.work.job.MayRestart() }
+
+// asksForWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
+func asksForWiderTypes(o *pb.Outcome) bool {
+	return o.Class == plan.ClassFatal && len(o.Failure.GetWidenings()) > 0
+}
+
+// restartsJob reports whether the lease's request for wider types is granted. A duplicate's failure
+// doesn't count, and a batch beyond a LIMIT must not change the types of the result.
+func (x *lease) restartsJob() bool {
+	return !x.duplicate && x.task.mayRestart() && !x.task.unneeded()
+}
 
 // restart starts a job again with the wider column types that an attempt asks for.
 func (l *Ledger) restart(x *lease, o *pb.Outcome) {

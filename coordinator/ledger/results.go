@@ -141,7 +141,10 @@ func (l *Ledger) resultSent(e ResultSent) {
 // resultConsumed deletes the part of a read-once result that its client has received.
 func (l *Ledger) resultConsumed(e ResultConsumed) {
 	j := l.state.Job(e.Job)
-	if j == nil || !j.Settings.Once || j.Result() == nil || e.To <= j.Read || e.To > j.Result().Front {
+	if j == nil || !j.Settings.Once || j.Result() == nil {
+		return
+	}
+	if e.To <= j.Read || e.To > j.Result().Front { // the report is repeated, or reaches beyond the finished part
 		return
 	}
 	l.dropOutputs(j.Result().Done.List, 0, e.To)

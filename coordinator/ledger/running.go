@@ -38,7 +38,7 @@ func (l *Ledger) leasesOf(j *job) (leases []*lease) {
 	k := j.work
 	leases = append(leases, k.duplicates...)
 	for _, x := range k.tasks.List {
-		if x.Value.lease != nil {
+		if x.Value.phase == taskLeased {
 			leases = append(leases, x.Value.lease)
 		}
 	}

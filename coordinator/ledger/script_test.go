@@ -330,6 +330,13 @@ func (h *harness) workerEvent(a args) ledger.Event {
 		return ledger.Gossiped{Worker: w, Incarnation: uint64(a.num("inc")), Opinion: opinions[a.positional[1]]}
 	case "drain":
 		return ledger.WorkerDraining{Worker: w, Session: s}
+	case "report": // several outcomes in one message, each as VERB:LEASE
+		e := ledger.OutcomesReported{Worker: w, Session: s}
+		for _, word := range a.positional[1:] {
+			verb, lease, _ := strings.Cut(word, ":")
+			e.Outcomes = append(e.Outcomes, h.outcome(args{verb: verb, named: a.named}, lease))
+		}
+		return e
 	}
 	return ledger.OutcomesReported{Worker: w, Session: s, Outcomes: []*pb.Outcome{h.outcome(a, a.positional[1])}}
 }
@@ -404,6 +411,9 @@ func (h *harness) outcome(a args, lease string) *pb.Outcome {
 	o := &pb.Outcome{
 		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.time("took")),
 		Counters: &pb.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.num("skipped")},
+	}
+	if other := a.named["fence"]; other != "" { // a faulty worker mixes up two leases
+		o.Fence = h.lease(other).Fence
 	}
 	if why, wider := a.named["why"], a.named["wider"]; why+wider != "" {
 		o.Failure = &pb.Failure{Message: why}

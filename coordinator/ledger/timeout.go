@@ -10,8 +10,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// timedPlans is how many attempts planning has once it has run out of time.
-const timedPlans = 2
+// hasTimeout reports whether the user has set a time limit for batches. It replaces the ledger's
+// own guess of when a batch is stuck.
+func (j *job) hasTimeout() bool { return j.Settings.Limits.GetBatchTimeout().AsDuration() > 0 }
 
 // timeout is the time limit of an attempt at a batch; 0 for none. Streams, which wait for their
 // input, and commits have no limit from the operator.

@@ -41,7 +41,9 @@ func (l *Ledger) Wanted(at plan.Time) int {
 // wants returns how many slots a job needs. It is 0 if more workers of the present kinds would not
 // help.
 func (l *Ledger) wants(j *job, at plan.Time) float64 {
-	if j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration()) || !j.work.pool.hadMember && l.fleet.Attached() > 0 {
+	heldBack := j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration())
+	needsOtherKind := !j.work.pool.hadMember && l.fleet.Attached() > 0
+	if heldBack || needsOtherKind {
 		return 0
 	}
 	least := minFinish

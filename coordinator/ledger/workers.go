@@ -80,18 +80,19 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	k := l.jobs[r.Job].work
 	var t *task
 	switch known := k.tasks.Get(r.From, r.To); {
-	case known != nil && known.Value.lease == nil:
+	case known != nil && known.Value.phase != taskLeased:
 		t = known.Value
 	case k.kind == plan.KindMerge || k.tasks.Overlaps(r.From, r.To):
 		return false
 	default:
 		t = l.addTask(k, r.From, r.To)
 	}
-	t.parked, t.suspect, t.retryAt = false, false, 0
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
 	}
-	t.alone = t.alone || h.Slots > 1 && !l.spreads(t) // the log doesn't say which batches need a whole worker
+	if h.Slots > 1 && !l.spreads(t) { // the log doesn't say which batches need a whole worker
+		t.slots = allSlots
+	}
 	x := l.assign(t, w, fence, int(min(max(h.Slots, 1), uint32(w.Slots))))
 	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
 	return true

@@ -115,7 +115,9 @@ func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) 
 func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position {
 	f := y.at(from)
 	last := min(y.starts[f+1], end)
-	if from != y.starts[f] || last != y.starts[f+1] || !y.whole[f] && last-from > want {
+	partial := from != y.starts[f] || last != y.starts[f+1] // the rest of the fragment is in other batches
+	tooLarge := !y.whole[f] && last-from > want
+	if partial || tooLarge {
 		if y.whole[f] {
 			return last
 		}

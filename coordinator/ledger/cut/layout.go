@@ -265,8 +265,9 @@ func (y *Layout) fixGroups() {
 	for f := range y.pieces {
 		middle := y.starts[f] + (y.starts[f+1]-y.starts[f])/2
 		due := mulDiv(min(group, n), int64(y.Total()), n) <= int64(middle)
-		left := int64(len(y.pieces) - f)
-		if f == 0 || files == y.maxFiles() || group < n && (due || left <= n-group) {
+		scarce := int64(len(y.pieces)-f) <= n-group // each remaining fragment must begin a group
+		wanted := group < n && (due || scarce)
+		if f == 0 || files == y.maxFiles() || wanted {
 			y.pieces[f] = 1
 			group, files = group+1, 0
 		}

@@ -44,7 +44,7 @@ func checkFragments(p *pb.Plan) error {
 		if p.FileList != nil && cuts > api.MaxBatches {
 			return fmt.Errorf("the fragments have more than %d cuts", api.MaxBatches)
 		}
-		if f.Extent < 1 || f.Extent > maxPositions-total || f.SizeBytes < 0 || f.SizeBytes > maxPositions {
+		if !within(f.Extent, 1, maxPositions-total) || !within(f.SizeBytes, 0, maxPositions) {
 			return fmt.Errorf("fragment %d has extent %d and size %d: an extent is at least 1, and all together at most 2^60",
 				i, f.Extent, f.SizeBytes)
 		}
@@ -57,11 +57,20 @@ func checkFragments(p *pb.Plan) error {
 			last = at
 		}
 	}
-	if p.FileList != nil && (count != Count(p) || len(p.Fragments) > 0 || len(p.FileList.Sha256) != sumBytes) {
+	if p.FileList != nil && !listIsValid(p, count) {
 		return fmt.Errorf("its list of %d files is malformed", p.FileList.Files)
 	}
 	return nil
 }
+
+// listIsValid reports whether a file list has as many files as it claims, has a hash, and is the
+// plan's only source of fragments.
+func listIsValid(p *pb.Plan, files int) bool {
+	return files == Count(p) && len(p.FileList.Sha256) == sumBytes && len(p.Fragments) == 0
+}
+
+// within reports whether least <= n <= most.
+func within(n, least, most int64) bool { return least <= n && n <= most }
 
 // CheckStages returns the first error in a plan's stages.
 func CheckStages(p *pb.Plan) error {
@@ -95,12 +104,17 @@ func checkStage(p *pb.Plan, n int, s *pb.StagePlan) error {
 		return errors.New("replans: it must be one batch that collects outputs")
 	case s.Commits && n < len(p.Stages) && !p.Stages[n].Commits:
 		return fmt.Errorf("commits files, and stage %d does more with them", n+1)
-	case s.Cut.GetSerial() && (len(p.Stages) > 1 || s.Cut.GetRule() != pb.CutRule_CUT_RULE_RECORDS || s.Cut.GetSize() != 1):
+	case s.Cut.GetSerial() && (len(p.Stages) > 1 || !onePositionEach(s.Cut)):
 		return errors.New("is serial: it must be the only stage, with one position per batch")
-	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == pb.CutRule_CUT_RULE_BATCHES && (s.Cut.GetSize() < 1 || s.Cut.GetSize() > api.MaxBatches):
+	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == pb.CutRule_CUT_RULE_BATCHES && !within(s.Cut.GetSize(), 1, api.MaxBatches):
 		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.GetSize(), api.MaxBatches)
 	}
 	return nil
+}
+
+// onePositionEach reports whether a cut makes a batch of each position.
+func onePositionEach(c *pb.Cut) bool {
+	return c.GetRule() == pb.CutRule_CUT_RULE_RECORDS && c.GetSize() == 1
 }
 
 func checkReads(n int, s *pb.StagePlan) error {

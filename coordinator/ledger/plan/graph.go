@@ -50,8 +50,10 @@ func Reads(p *pb.Plan, stage int) []*pb.Read {
 // Collects reports whether a stage is one batch that reads only the previous stage.
 func Collects(p *pb.Plan, stage int) bool {
 	reads := Reads(p, stage)
-	return p.Stages[stage-1].Input == pb.StageInput_STAGE_INPUT_COLLECT && len(reads) == 1 && reads[0].Table == "" &&
-		slices.Equal(reads[0].Stages, []uint32{uint32(stage - 1)})
+	if p.Stages[stage-1].Input != pb.StageInput_STAGE_INPUT_COLLECT || len(reads) != 1 {
+		return false
+	}
+	return reads[0].Table == "" && slices.Equal(reads[0].Stages, []uint32{uint32(stage - 1)})
 }
 
 // WithTail returns a plan in which tail replaces the stages after the first n.
@@ -79,7 +81,8 @@ func SameGraph(p, q *pb.Plan) bool {
 	return slices.EqualFunc(p.Stages, q.Stages, func(a, b *pb.StagePlan) bool {
 		aFirst, aEnd := ScanOf(a, Count(p))
 		bFirst, bEnd := ScanOf(b, Count(p))
-		return Scans(a) == Scans(b) && a.Partitions == b.Partitions && aFirst == bFirst && aEnd == bEnd && slices.EqualFunc(a.Reads, b.Reads, sameRead)
+		sameScan := Scans(a) == Scans(b) && aFirst == bFirst && aEnd == bEnd
+		return sameScan && a.Partitions == b.Partitions && slices.EqualFunc(a.Reads, b.Reads, sameRead)
 	})
 }
 

@@ -41,6 +41,14 @@ const (
 // Succeeded reports whether an attempt of a class has an output that may count.
 func Succeeded(c Class) bool { return c == ClassDone || c == ClassDoneWithSkips }
 
+// OfWorker reports whether a failure of a class describes only its worker, and says nothing about
+// the batch: the worker lacks the input or the program.
+func OfWorker(c Class) bool { return c == ClassInputGone || c == ClassUnable }
+
+// Replaces reports whether a new failure replaces the one that a batch keeps as its cause. It does
+// if it spends an attempt, and the kept one describes only a worker.
+func Replaces(kept Class, spends bool) bool { return spends && OfWorker(kept) }
+
 // Fence is a pb.Fence without its seal, as a value that can be compared.
 type Fence struct {
 	Log   LogID

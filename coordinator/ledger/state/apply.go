@@ -223,11 +223,12 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 		j.restore()
 	}
 	j.Before = nil
-	result, again := j.Result(), j.Resumable || j.Retriable()
+	result, again := j.Result(), j.mayRun()
 	for i, g := range j.Stages {
 		g.Failed = cut.Spans[Failure]{}
-		kept := g == result && j.Phase == PhaseDone || i > 0 && j.StagePlan(i).Cut.GetSerial() // a checkpoint
-		if !kept && !again {
+		isResult := g == result && j.Phase == PhaseDone
+		isCheckpoint := i > 0 && j.StagePlan(i).Cut.GetSerial()
+		if !isResult && !isCheckpoint && !again {
 			g.dropOutputs()
 		}
 	}

@@ -35,7 +35,7 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 		return "it is no longer needed"
 	}
 	switch current, _ := j.Current(); {
-	case kind == plan.KindUnspecified || (kind == plan.KindPlan) != (r.Stage == 0) || kind >= plan.KindHalve && !plan.Scans(j.StagePlan(r.Stage)):
+	case !j.hasKind(r.Stage, kind):
 		return "it is none of that kind"
 	case kind == plan.KindMerge && (current != r.Stage+1 || j.Stages[current].Done.Size > 0):
 		return "it is no longer needed"
@@ -47,6 +47,19 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 		return "the batch is done"
 	}
 	return ""
+}
+
+// hasKind reports whether a stage can have leases of a kind.
+func (j *Job) hasKind(stage int, kind plan.Kind) bool {
+	switch {
+	case kind == plan.KindUnspecified:
+		return false
+	case stage == 0 || kind == plan.KindPlan:
+		return stage == 0 && kind == plan.KindPlan
+	case kind >= plan.KindHalve: // only fragments have records to search
+		return plan.Scans(j.StagePlan(stage))
+	}
+	return true
 }
 
 // HasFailed reports whether an attempt's failure is already logged. A worker repeats an outcome
@@ -77,7 +90,10 @@ func (s *State) Holds(r plan.Range, object string) bool {
 		return true
 	}
 	j := s.Job(r.Job)
-	return j != nil && j.Before != nil && r.Stage < len(j.Before.Stages) && j.Before.Stages[r.Stage].holds(r.From, object)
+	if j == nil || j.Before == nil {
+		return false
+	}
+	return r.Stage < len(j.Before.Stages) && j.Before.Stages[r.Stage].holds(r.From, object)
 }
 
 func (g *Stage) holds(at plan.Position, object string) bool {
@@ -200,6 +216,9 @@ func (g *Stage) insert(from, to plan.Position, out *pb.Output) {
 // FullPile is the size in bytes at which a pile of inline outputs stops growing and is packed.
 const FullPile = 1 << 20
 
+// mayGrow reports whether an output is an inline pile that is not full.
+func mayGrow(o *pb.Output) bool { return o.Object == "" && len(o.Data) < FullPile }
+
 // join joins the ranges i and i+1 if they touch, and one has no output or both have small ones.
 func (g *Stage) join(i int) {
 	list := g.Done.List
@@ -216,7 +235,7 @@ func (g *Stage) join(i int) {
 	case b == nil:
 	case a == nil:
 		list[i].Value = b
-	case a.Object != "" || b.Object != "" || len(a.Data) >= FullPile || len(b.Data) >= FullPile:
+	case !mayGrow(a) || !mayGrow(b):
 		return
 	default:
 		list[i].Value = &pb.Output{Kind: a.Kind, Bytes: a.Bytes + b.Bytes, Records: a.Records + b.Records, Count: a.Count + b.Count, Data: append(a.Data, b.Data...)}
@@ -300,8 +319,7 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 			known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 		}
 	}
-	lacking := known.Class == plan.ClassInputGone || known.Class == plan.ClassUnable // it describes one worker, not the batch
-	if known.Detail == nil || lacking && f.Spends {
+	if known.Detail == nil || plan.Replaces(known.Class, f.Spends) {
 		known.Class, known.Detail = f.Class, f.Detail
 	}
 	g.Failed.Put(from, to, known)

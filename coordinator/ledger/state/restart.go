@@ -11,12 +11,14 @@ import (
 // MayRestart reports whether the job can start again with wider column types, now or in a later
 // stage. It can do so once, in a scanning stage, and only if no client keeps rows of it.
 func (j *Job) MayRestart() bool {
-	if !j.Settings.Restartable || j.RestartedBy != nil || j.Phase != PhaseRunning || j.Before != nil {
+	firstRun := j.RestartedBy == nil && j.Before == nil // a retry of dead letters must keep its result's types
+	if !j.Settings.Restartable || !firstRun || j.Phase != PhaseRunning {
 		return false
 	}
 	return j.anyUnfinished(func(stage int, s *pb.StagePlan) bool {
 		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.GetRule() != pb.CutRule_CUT_RULE_ONE
-		return s.Replans || plan.Scans(s) && (!streamed || j.Settings.Rereads)
+		clientKeepsRows := streamed && !j.Settings.Rereads
+		return s.Replans || plan.Scans(s) && !clientKeepsRows
 	})
 }
 

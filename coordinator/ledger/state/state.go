@@ -178,7 +178,7 @@ type Failure struct {
 	Spent    uint32       // attempts
 	Reported []plan.Fence // the spent attempts that workers reported
 	Class    plan.Class
-	Detail   *pb.Failure // the first error that had any detail; a spent attempt replaces a missing input or program
+	Detail   *pb.Failure // the first error that had any detail, unless plan.Replaces applies
 }
 
 // Complete reports whether every position is done.
@@ -229,13 +229,17 @@ func (j *Job) MaxBad() api.MaxBad {
 	return api.MaxBad{Records: j.Settings.MaxBad.GetRecords(), Share: j.Settings.MaxBad.GetShare()}
 }
 
+// mayRun reports whether a batch of the job can still run: the job is live, or a retry can continue
+// it. Only then does it need its uploads and its whole plan.
+func (j *Job) mayRun() bool { return !j.Phase.Over() || j.Resumable || j.Retriable() }
+
 // Planned is about how much memory the job's plan takes, in bytes.
 func (j *Job) Planned() int64 { return j.planBytes }
 
 // setPlan replaces the job's plan. It may be nil. A job that can't run again keeps only the part
 // for display.
 func (j *Job) setPlan(p *pb.Plan) {
-	if p != nil && j.Phase.Over() && !j.Resumable && !j.Retriable() {
+	if p != nil && !j.mayRun() {
 		p = forDisplay(p)
 	}
 	encoded := plan.Marshal(p)
@@ -302,20 +306,36 @@ func (j *Job) Checkpoint() *pb.Output {
 // Keeps reports what an ended job still needs in the store: its result or progress, and its dead
 // letters.
 func (j *Job) Keeps() (result, letters bool) {
-	done := j.Phase == PhaseDone && (j.ResultStage() > 0 || j.Retriable() && j.Combines())
+	done := j.Phase == PhaseDone && j.ResultStage() > 0 || j.keepsScans()
 	return j.Resumable || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 
-// NeedsUploads reports whether the job's uploads are complete, and a batch may still read them.
-func (j *Job) NeedsUploads() bool {
-	return !j.Uploading && (!j.Phase.Over() || j.Resumable || j.Retriable())
+// keepsScans reports whether a done job keeps the outputs of its scans, which a retry of its dead
+// letters combines with the new ones.
+func (j *Job) keepsScans() bool { return j.Phase == PhaseDone && j.Retriable() && j.Combines() }
+
+// keepsOutputs reports whether the store must still have a stage's outputs.
+func (j *Job) keepsOutputs(stage int) bool {
+	switch {
+	case j.Stages[stage].Dropped:
+		return false
+	case !j.Phase.Over() || j.Resumable || j.Checkpoint() != nil: // the job, a retry or a successor goes on from them
+		return true
+	case j.Phase == PhaseDone && stage == j.ResultStage():
+		return true
+	}
+	return j.keepsScans() && reusable(j.StagePlan(stage))
 }
+
+// NeedsUploads reports whether the job's uploads are complete, and a batch may still read them.
+func (j *Job) NeedsUploads() bool { return !j.Uploading && j.mayRun() }
 
 // Objects yields the objects in the store that a job still needs, except its uploads: its spec, its
 // file list, its result, its dead letters, and the inputs of the stages that may still run.
 func (j *Job) Objects() iter.Seq[*pb.Output] {
 	return func(yield func(*pb.Output) bool) {
-		if o := j.StoredSpec(); o != nil && (j.NeedsUploads() || j.Plan != nil) && !yield(&pb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
+		needsSpec := j.NeedsUploads() || j.Plan != nil // a job with a plan can be shown and replayed
+		if o := j.StoredSpec(); o != nil && needsSpec && !yield(&pb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
 			return
 		}
 		if list := j.Plan.GetFileList(); list != nil && !yield(&pb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
@@ -327,14 +347,12 @@ func (j *Job) Objects() iter.Seq[*pb.Output] {
 			}
 		}
 		for i, g := range j.Stages {
-			result := i == j.ResultStage()
-			dropped := j.Phase.Over() && !j.Resumable && (j.Phase != PhaseDone || !result) && j.Checkpoint() == nil
-			reused := j.Phase == PhaseDone && j.Retriable() && j.Combines() && reusable(j.StagePlan(i))
-			if dropped && !reused || g.Dropped {
+			if !j.keepsOutputs(i) {
 				continue
 			}
 			for _, x := range g.Done.List {
-				if x.Value.GetObject() != "" && (!result || x.To > j.Read) && !yield(x.Value) {
+				consumed := i == j.ResultStage() && x.To <= j.Read
+				if x.Value.GetObject() != "" && !consumed && !yield(x.Value) {
 					return
 				}
 			}

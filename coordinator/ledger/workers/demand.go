@@ -20,7 +20,7 @@ const (
 
 // Demand returns how urgently the worker needs a lease.
 func (w *Worker) Demand() Demand {
-	able := w.State() == pb.WorkerState_WORKER_STATE_READY || w.health.trial && w.Leases == 0 && w.State() == pb.WorkerState_WORKER_STATE_QUARANTINED
+	able := w.Ready() || w.awaitsTrial()
 	switch {
 	case !able || w.Credit <= 0:
 		return NoDemand
@@ -30,6 +30,11 @@ func (w *Worker) Demand() Demand {
 		return Spare
 	}
 	return Ahead
+}
+
+// awaitsTrial reports whether a quarantined worker may have its trial lease now. It gets one at a time.
+func (w *Worker) awaitsTrial() bool {
+	return w.health.trial && w.Leases == 0 && w.State() == pb.WorkerState_WORKER_STATE_QUARANTINED
 }
 
 // Ready reports whether the worker's state allows new leases.

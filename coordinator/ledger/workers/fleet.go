@@ -172,7 +172,9 @@ func (w *Worker) supersedes(h Hello, at plan.Time) bool {
 // nameTaken reports whether another live process has the worker's name. A process that has left, or
 // shows a sign of death, gives up the name.
 func (f *Fleet) nameTaken(w *Worker, incarnation uint64, at plan.Time) bool {
-	if w.Session == 0 || w.Incarnation == incarnation || w.portClosed || meansDead(w.opinion) || w.Draining && !w.Attached {
+	other := w.Session != 0 && w.Incarnation != incarnation
+	shutDown := w.Draining && !w.Attached
+	if !other || shutDown || w.reportedDead() {
 		return false
 	}
 	return at < w.silentAt()

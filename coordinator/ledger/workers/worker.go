@@ -96,12 +96,16 @@ func (w *Worker) silentAt() plan.Time { return w.Heard.Add(3 * w.Heartbeat) }
 
 // Dead reports whether the worker shows both signs of death.
 func (w *Worker) Dead(at plan.Time) bool {
-	return (meansDead(w.Opinion()) || w.portClosed) && (!w.Attached || at >= w.silentAt())
+	return w.reportedDead() && (!w.Attached || at >= w.silentAt())
 }
+
+// reportedDead reports whether the worker shows the sign of death that doesn't depend on its session.
+func (w *Worker) reportedDead() bool { return meansDead(w.Opinion()) || w.portClosed }
 
 // Left reports whether the worker announced its shutdown and is gone.
 func (w *Worker) Left() bool {
-	return !w.Attached && (w.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT || w.Draining && w.portClosed)
+	exited := w.Draining && w.portClosed
+	return !w.Attached && (exited || w.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
 }
 
 // RecheckAt returns when the session of a worker that gossip reports dead would count as silent. It

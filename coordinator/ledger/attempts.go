@@ -1,0 +1,74 @@
+package ledger
+
+import (
+	"math"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// attempts is the number of attempts that each batch has.
+func (j *job) attempts() uint32 {
+	if most := j.Settings.MaxAttempts; most > 0 {
+		return most
+	}
+	return 4
+}
+
+// lostStreams is the number of losses in a row, each with its worker, at which a stream fails. It
+// exceeds MaxLost because a stream runs much longer than a batch.
+const lostStreams = 10
+
+// leastCommits and leastPlacings are the minimum attempts of the two commit steps. Moving files
+// into place is retried for minutes, because the old output may be partly gone.
+const leastCommits, leastPlacings = 4, 20
+
+// timedPlans is how many attempts planning has once it has run out of time.
+const timedPlans = 2
+
+// partAttempts is how many attempts of its own a part of a failed batch gets, because its inherited
+// failures may be another part's fault.
+const partAttempts = 2
+
+// unlimited is a number of attempts or losses that no batch reaches.
+const unlimited = math.MaxUint32
+
+// allowance is how often a task may fail.
+type allowance struct {
+	attempts uint32 // the task may spend this many
+	losses   uint32 // it may be lost with its worker this often in a row
+	insists  bool   // it is retried even after a failure that is certain to repeat
+}
+
+// allowanceOf returns the allowance for the task's kind of work. The first case that applies decides.
+func (l *Ledger) allowanceOf(t *task) allowance {
+	k, usual := t.work, t.work.job.attempts()
+	own := max(usual, t.inherited+min(usual, partAttempts))
+	switch {
+	case k.job.placing():
+		return allowance{attempts: max(usual, leastPlacings), losses: unlimited, insists: true}
+	case k.commits():
+		return allowance{attempts: max(usual, leastCommits), losses: unlimited, insists: true}
+	case t.kind == plan.KindPlan && t.lastErr.class == plan.ClassKilledTime:
+		return allowance{attempts: timedPlans, losses: unlimited}
+	case t.kind >= plan.KindHalve: // lastErr is the failure of processing, not of this lease
+		return allowance{attempts: usual, losses: unlimited, insists: true}
+	case !t.ofSource():
+		return allowance{attempts: own, losses: unlimited}
+	case k.isSerial() && k.job.Settings.MaxAttempts == 0: // a stream waits out an outage
+		return allowance{attempts: unlimited, losses: lostStreams - 1}
+	}
+	return allowance{attempts: own, losses: l.cfg.MaxLost} // more losses suggest a record that crashes workers
+}
+
+// exhausted reports whether a batch has no attempt left, or a retry would be useless.
+func (l *Ledger) exhausted(t *task) bool {
+	may, last := l.allowanceOf(t), &failures[t.lastErr.class]
+	useless := last.certain && !may.insists
+	crashesWorkers := last.free && t.lost > may.losses
+	return t.spent >= may.attempts || useless || crashesWorkers
+}
+
+// overBudget reports whether the job has exceeded its retry budget.
+func (j *job) overBudget() bool {
+	return j.Settings.Limits.GetRetryBudget() > 0 && uint64(j.Retries-j.EarlierRetries) > j.Settings.Limits.GetRetryBudget()
+}

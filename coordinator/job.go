@@ -35,8 +35,7 @@ type decoded struct {
 	spec    *pb.JobSpec
 	uploads []*pb.Upload
 	stage   int
-	latest  *pb.JobContext   // the context of that stage
-	encoded *pb.JobContext   // latest for sending; if it is small, only Job, Digest and Trace can be read
+	shared  *pb.JobContext   // the context of that stage, as sharedContext returns it
 	warned  map[warning]bool // the warnings that were logged
 }
 
@@ -87,20 +86,32 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 // bytes. It must stay below overflow.InlineBytes, because shorten reads a context's fields.
 const maxEncodedContext = 4 << 10
 
-// context returns the message that all leases of a stage share. Stage 0 is planning. Old is the job
-// that this one replaces, or nil.
-func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
+// sharedContext returns a stage's context for sending to workers, and caches it. A small one is
+// encoded already, so that only its Job, Digest and Trace can be read.
+func (j *job) sharedContext(stage int, sj, old *state.Job) *pb.JobContext {
 	if j.basis != sj.Basis { // the job has started again, and gets another plan
 		j.decoded = decoded{basis: sj.Basis}
 	}
-	if j.latest != nil && j.stage == stage {
-		return j.latest
+	if j.shared != nil && j.stage == stage {
+		return j.shared
 	}
+	c, body := j.context(stage, sj, old)
+	if len(body) <= maxEncodedContext { // protobuf copies unknown fields into a message as they are
+		c = &pb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace}
+		c.ProtoReflect().SetUnknown(body)
+	}
+	j.stage, j.shared = stage, c
+	return c
+}
+
+// context builds the message that all leases of a stage share. Body is its encoding without Digest
+// and Trace. Stage 0 is planning. Old is the job that this one replaces, or nil.
+func (j *job) context(stage int, sj, old *state.Job) (c *pb.JobContext, body []byte) {
 	if j.spec == nil {
 		j.spec = wire.Spec(sj.Spec)
 	}
 	j.learnUploads(sj)
-	c := &pb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
+	c = &pb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
 	c.Overflow = sj.StoredSpec()
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(plan.JobID(first))
@@ -120,15 +131,10 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	if c.GetStage().GetReplans() {
 		c.Plan.Stages = sj.Plan.Stages
 	}
-	body := plan.Marshal(c)
+	body = plan.Marshal(c)
 	sum := sha256.Sum256(body)
 	c.Digest, c.Trace = hex.EncodeToString(sum[:]), j.trace.name
-	j.stage, j.latest, j.encoded = stage, c, c
-	if len(body) <= maxEncodedContext { // protobuf copies unknown fields into a message as they are
-		j.encoded = &pb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace}
-		j.encoded.ProtoReflect().SetUnknown(body)
-	}
-	return c
+	return c, body
 }
 
 // learnUploads decodes the files that the job's client uploads.

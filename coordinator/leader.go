@@ -188,15 +188,15 @@ func (l *leader) grant(e ledger.Grant) {
 		return
 	}
 	s, j := l.sessions[e.Worker], l.job(sj.ID)
-	j.context(int(lease.Range.Stage), sj, l.ledger.State().Job(plan.JobID(sj.Settings.Replaces)))
-	now := lastGrant{j.encoded.Digest, sharedInputsOf(lease, sj)}
+	shared := j.sharedContext(int(lease.Range.Stage), sj, l.ledger.State().Job(plan.JobID(sj.Settings.Replaces)))
+	now := lastGrant{shared.Digest, sharedInputsOf(lease, sj)}
 	before := l.hold(s, sj.ID, now)
 	if now.context != before.context {
 		if slices.Contains(out.EndedJobs, uint64(sj.ID)) { // the job was retried: its end must arrive first
 			l.flush()
 			out = l.to(e.Worker, e.Session)
 		}
-		out.Jobs = append(out.Jobs, j.encoded)
+		out.Jobs = append(out.Jobs, shared)
 	}
 	lease.Context, lease.SameInputs = now.context, now == before && now.inputs != sharedInputs{}
 	if lease.SameInputs {

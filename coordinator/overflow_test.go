@@ -12,6 +12,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/overflow"
 	"github.com/millrace/millrace/internal/store/storetest"
@@ -37,6 +40,19 @@ func largeSpec() *pb.JobSpec {
 			s.Source.Files = append(s.Source.Files, fmt.Sprintf("/in/%01000d", i))
 		}
 	})
+}
+
+// Shorten reads the fields of a large context, so a context must never be both large and encoded.
+func TestALargeContextHasReadableFields(t *testing.T) {
+	for _, limit := range []int{maxEncodedContext, overflow.InlineBytes} {
+		for size := limit - 200; size <= limit; size += 20 { // the digest and other fields add to the size
+			sj := &state.Job{Settings: &facts.Settings{}, Spec: plan.Marshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
+			c := (&job{id: 1, name: "j"}).sharedContext(0, sj, nil)
+			if proto.Size(c) > overflow.InlineBytes && c.GetSpec() == nil {
+				t.Fatalf("a context of %d bytes is encoded: keep maxEncodedContext well below overflow.InlineBytes", proto.Size(c))
+			}
+		}
+	}
 }
 
 func TestALargeSpecIsAnObject(t *testing.T) {

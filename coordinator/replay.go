@@ -87,7 +87,7 @@ func (r *replay) batch(wanted *pb.Range) (*pb.GetBatchResponse, error) {
 		return nil, api.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.name)
 	}
 	j := &job{id: r.job.ID, name: r.name} // not cached, because the job may have ended
-	shared := j.context(stage, r.job, nil)
+	shared, _ := j.context(stage, r.job, nil)
 	lease.Context = shared.GetDigest()
 	return &pb.GetBatchResponse{Context: shared, Lease: lease}, nil
 }

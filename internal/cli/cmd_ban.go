@@ -12,9 +12,9 @@ import (
 func (a *app) banCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "ban NAME", Short: "Lock a person, a worker or a token out of the cluster",
-		Long: `Lock a name out of the cluster. All coordinators close its connections and refuse
-its certificates and tokens, until millrace unban lifts the ban. The person's
-jobs keep running unless you add --cancel.
+		Long: `Lock a name out of the cluster. All coordinators close its connections and
+refuse its certificates and tokens, until millrace unban lifts the ban. The
+person's jobs keep running unless you add --cancel.
 
 NAME is the name in a certificate, or the name of a token. Banning a token also
 bans every worker that joined with it. Only operators can ban.`,

@@ -107,7 +107,7 @@ func TestUsageErrorsSuggestAFix(t *testing.T) {
 		args   []string
 		stderr string
 	}{
-		{[]string{"rum"}, "did you mean run"},
+		{[]string{"rum"}, "did you mean rm or run?"},
 		{[]string{"job.yaml"}, "millrace run job.yaml"},
 		{[]string{"run", "--sql", "SELECT 1", "--command", "cat", "books"}, "use only one of"},
 		{[]string{"run", "--command", "cat", "--single", "books"}, "--output"},

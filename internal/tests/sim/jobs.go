@@ -351,7 +351,7 @@ func (p piece) encode() []byte {
 }
 
 func decodePieces(b []byte) (list []piece) {
-	const header = 4 // bytes, before each frame and at the end of each output
+	const header = output.HeaderBytes // before each frame, and at the end of each output
 	for len(b) > 0 {
 		b = b[header:]
 		p := piece{

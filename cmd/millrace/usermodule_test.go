@@ -54,7 +54,10 @@ func TestUserModuleBuildsItsOwnWorkerAndClient(t *testing.T) {
 		t.Fatalf("certs: %+v", got)
 	}
 	c := w.newCluster(0, certificate("coordinator")...)
+	c.hideStore()
 	c.start("own", certificate("worker")...)
+	w.env = append(w.env, "MILLRACE_PKI=pki")
+	c.attached("own")
 
 	w.program = filepath.Join(programs, "client")
 	w.done(w.run(c.server(), "pki", w.path("words.txt")), counts)

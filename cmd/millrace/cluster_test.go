@@ -63,8 +63,8 @@ func (c *cluster) startCoordinator(listen, gossip string, flags ...string) *proc
 	return c.launch(millrace, slices.Concat(args, c.flags, flags)...)
 }
 
-func (c *cluster) server() string { return c.coordinator.said["listen"] }
-func (c *cluster) gossip() string { return c.coordinator.said["gossip"] }
+func (c *cluster) server() string { return c.coordinator.printed["listen"] }
+func (c *cluster) gossip() string { return c.coordinator.printed["gossip"] }
 
 // start starts a worker with one slot and all permissions. The flags override these defaults.
 func (c *cluster) start(name string, flags ...string) *process {
@@ -195,12 +195,12 @@ func (c *cluster) ends(id, state string) {
 
 // process is a child process that runs in the background.
 type process struct {
-	cmd  *exec.Cmd
-	out  *bufio.Reader
-	said map[string]string // the "key value" lines that it printed at its start
-	log  *log
-	done chan struct{} // closed when it has ended
-	sick bool          // it may log errors
+	cmd     *exec.Cmd
+	out     *bufio.Reader
+	printed map[string]string // the "key value" lines that it printed at its start
+	log     *log
+	done    chan struct{} // closed when it has ended
+	sick    bool          // it may log errors
 }
 
 // log collects a process's standard error, and wakes the goroutines that wait for new lines.
@@ -247,14 +247,14 @@ func (c *cluster) launch(program string, args ...string) *process {
 func (c *cluster) started(p *process, kind string) *process {
 	c.Helper()
 	for _, key := range map[string][]string{"coordinator": {"listen", "gossip"}, "worker": {"name", "gossip"}}[kind] {
-		for p.said[key] == "" {
+		for p.printed[key] == "" {
 			line, err := p.out.ReadString('\n')
 			if err != nil {
 				<-p.done
 				c.Fatalf("%q ended: %v\n%s", p.cmd.Args, err, p.log)
 			}
 			name, value, _ := strings.Cut(strings.TrimSpace(line), " ")
-			p.said[name] = value
+			p.printed[name] = value
 		}
 	}
 	return p
@@ -286,7 +286,7 @@ func (c *cluster) spawn(program string, args ...string) *process {
 		c.Fatal(err)
 	}
 	p := &process{
-		cmd: cmd, out: bufio.NewReader(reader), said: map[string]string{},
+		cmd: cmd, out: bufio.NewReader(reader), printed: map[string]string{},
 		log: &log{change: make(chan struct{})}, done: make(chan struct{}),
 	}
 	cmd.Stdout, cmd.Stderr = writer, p.log

@@ -35,7 +35,7 @@ func TestAddresses(t *testing.T) {
 		c.start("w2")
 		c.attached("w1")
 		c.attached("w2")
-		if said := c.members["w1"].said["gossip"]; !strings.HasPrefix(said, "[::1]:") {
+		if said := c.members["w1"].printed["gossip"]; !strings.HasPrefix(said, "[::1]:") {
 			t.Errorf("w1 gossips at %s", said)
 		}
 		c.has(c.begin("--function", "same", "--batches", "9", c.lines("line", 9)), "line", 9)

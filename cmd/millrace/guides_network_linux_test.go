@@ -73,7 +73,7 @@ func (n *network) followGuideOnMachines(steps []guideStep) {
 		}
 		kind := strings.Fields(command)[1]
 		c.members[s.machine] = c.started(c.spawn(shells[s.machine], "-c", script+"exec "+command), kind)
-		if at := c.members[s.machine].said["gossip"]; kind == "worker" && !strings.HasSuffix(at, ":7403") {
+		if at := c.members[s.machine].printed["gossip"]; kind == "worker" && !strings.HasSuffix(at, ":7403") {
 			c.Errorf("a worker gossips at %s, but the guide opens port 7403", at)
 		}
 	}

@@ -226,7 +226,7 @@ func TestLinearizable(t *testing.T) {
 	for i := range callers {
 		v := &caller{number: i, at: map[string]pb.JobServiceClient{}, book: book}
 		for _, coordinator := range []*process{p.coordinator, p.standby} {
-			address := coordinator.said["listen"]
+			address := coordinator.printed["listen"]
 			conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 			if err != nil {
 				t.Fatal(err)

@@ -185,7 +185,7 @@ func TestWorkerBehindARouter(t *testing.T) {
 	s.work("w2")
 	s.attached("w1")
 	s.attached("w2")
-	if said := s.members["w2"].said["gossip"]; !strings.HasPrefix(said, address+":") {
+	if said := s.members["w2"].printed["gossip"]; !strings.HasPrefix(said, address+":") {
 		t.Errorf("it tells others that it gossips at %s, and is at %s", said, address)
 	}
 	s.eventually("gossip of w2 is alive", func() bool { return s.worker("w2").GetGossipOpinion() == pb.GossipOpinion_GOSSIP_OPINION_ALIVE })
@@ -214,7 +214,7 @@ func TestIPv6Cluster(t *testing.T) {
 	n.host("w1")
 	s.work("w1")
 	s.attached("w1")
-	if said := s.members["w1"].said["gossip"]; !strings.HasPrefix(said, "["+n.six("w1")+"]:") {
+	if said := s.members["w1"].printed["gossip"]; !strings.HasPrefix(said, "["+n.six("w1")+"]:") {
 		t.Errorf("it is reached at %s", said)
 	}
 	s.opens()

@@ -52,7 +52,7 @@ func (w *world) newPair(workers int, flags ...string) *pair {
 	c.waitForLog(c.coordinator, "this coordinator leads") // otherwise the standby might win the first term
 	p := &pair{c, g, c.startCoordinator("127.0.0.1:"+ports[0], "127.0.0.1:"+ports[1], "--join", c.gossip())}
 	c.waitForLog(p.standby, "another coordinator leads")
-	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server()+","+p.standby.said["listen"])
+	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server()+","+p.standby.printed["listen"])
 	return p
 }
 
@@ -66,7 +66,7 @@ func (p *pair) succeeds() {
 // returns restarts a coordinator that has exited.
 func (p *pair) returns(old *process) *process {
 	p.Helper()
-	again := p.startCoordinator(old.said["listen"], old.said["gossip"], "--join", p.gossip())
+	again := p.startCoordinator(old.printed["listen"], old.printed["gossip"], "--join", p.gossip())
 	p.waitForLog(again, "another coordinator leads")
 	return again
 }

@@ -135,7 +135,7 @@ func TestUploadsOutliveCoordinators(t *testing.T) {
 
 	p.standby = p.startCoordinator("127.0.0.1:0", "127.0.0.1:0", "--join", p.gossip())
 	p.waitForLog(p.standby, "another coordinator leads")
-	p.world.env = append(p.world.env, "MILLRACE_SERVER="+p.server()+","+p.standby.said["listen"])
+	p.world.env = append(p.world.env, "MILLRACE_SERVER="+p.server()+","+p.standby.printed["listen"])
 	p.write("large.txt", strings.Repeat("0123456789abcde\n", 8<<20)) // 128 MiB
 	large := p.spawn(p.program, "submit", "--upload", "--wait", "-q", "--sql", "SELECT count(*) AS n FROM input", "large.txt")
 	p.eventually("it uploads", func() bool { return strings.Contains(p.run("list").stdout, "uploading") || exited(large) })

@@ -175,6 +175,9 @@ func (s *Server) metricsHandler(given []prometheus.Collector) http.Handler {
 			Name: "millrace_certificate_expiry_timestamp_seconds", Help: "When the process's own certificate expires, in seconds since 1970.",
 		}, func() float64 { return float64(s.keeper.Expires().Unix()) }))
 	}
+	if h, ok := s.log.Handler().(queueHandler); ok {
+		registry.MustRegister(h.queue.metric())
+	}
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	if s.keeper != nil {

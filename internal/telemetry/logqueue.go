@@ -1,0 +1,162 @@
+package telemetry
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+)
+
+const (
+	// AuditMessage is the message of an audit line.
+	AuditMessage = "audit"
+
+	// maxQueuedBytes limits the lines that wait for the writer. Audit lines may fill the queue
+	// further, to maxAuditBytes, so that other lines can't push them out.
+	maxQueuedBytes, maxAuditBytes = 4 << 20, 32 << 20
+	// flushPatience is how long Close waits for a writer that accepts nothing.
+	flushPatience = 2 * time.Second
+)
+
+// LogQueue keeps a blocked log from blocking its process. It formats lines at once, and writes
+// them in order from its own goroutine. When the queue is full, it drops new lines, counts them, and
+// logs that count when the writer works again.
+type LogQueue struct {
+	to      io.Writer
+	handler queueHandler
+	notices *slog.Logger  // writes past the queue; belongs to run
+	written chan struct{} // gets a token after each line, and is closed after the last
+
+	mu       sync.Mutex
+	changed  sync.Cond
+	lines    [][]byte
+	bytes    int
+	closed   bool
+	dropped  lineCount // since the start
+	reported lineCount // the part of dropped that was logged
+}
+
+// lineCount is a number of log lines, and how many of them are audit lines.
+type lineCount struct{ all, audit int64 }
+
+// NewLogQueue starts a queue for a writer. Format returns a handler that writes each line in one
+// call, as slog's handlers do. The caller must Close the queue.
+func NewLogQueue(to io.Writer, format func(io.Writer) slog.Handler) *LogQueue {
+	q := &LogQueue{to: to, notices: slog.New(format(to)), written: make(chan struct{}, 1)}
+	q.changed.L = &q.mu
+	q.handler = queueHandler{format(queueWriter{q, false}), format(queueWriter{q, true}), q}
+	go q.run()
+	return q
+}
+
+// Logger returns a logger that never blocks.
+func (q *LogQueue) Logger() *slog.Logger { return slog.New(q.handler) }
+
+// Close writes the queued lines, unless the writer is blocked. Later lines are lost.
+func (q *LogQueue) Close() {
+	q.mu.Lock()
+	q.closed = true
+	q.mu.Unlock()
+	q.changed.Signal()
+	for more := true; more; {
+		select {
+		case _, more = <-q.written:
+		case <-time.After(flushPatience):
+			return
+		}
+	}
+}
+
+func (q *LogQueue) run() {
+	defer close(q.written)
+	for {
+		line, dropped := q.next()
+		if dropped.all > 0 {
+			q.notices.Error("log lines were dropped, because the log's reader was too slow", "lines", dropped.all, "audit_lines", dropped.audit)
+		}
+		if line == nil {
+			return
+		}
+		q.to.Write(line) //nolint:errcheck // only the log could report it
+		select {
+		case q.written <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// next waits for a line, and returns nil after the last one. It also returns how many lines were
+// dropped since its last call.
+func (q *LogQueue) next() (line []byte, dropped lineCount) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for len(q.lines) == 0 && !q.closed {
+		q.changed.Wait()
+	}
+	dropped, q.reported = lineCount{q.dropped.all - q.reported.all, q.dropped.audit - q.reported.audit}, q.dropped
+	if len(q.lines) > 0 {
+		line, q.lines[0] = q.lines[0], nil
+		q.lines, q.bytes = q.lines[1:], q.bytes-len(line)
+	}
+	return line, dropped
+}
+
+// metric returns the counter of dropped lines.
+func (q *LogQueue) metric() prometheus.Collector {
+	return prometheus.NewCounterFunc(prometheus.CounterOpts{
+		Name: "millrace_log_lines_dropped_total", Help: "Log lines that were dropped, because the log's reader was too slow.",
+	}, func() float64 {
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		return float64(q.dropped.all)
+	})
+}
+
+// queueWriter adds either audit lines or other lines to a queue.
+type queueWriter struct {
+	queue *LogQueue
+	audit bool
+}
+
+// Write queues a line, or drops it.
+func (w queueWriter) Write(line []byte) (int, error) {
+	q := w.queue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	switch {
+	case q.bytes < maxQueuedBytes, w.audit && q.bytes < maxAuditBytes:
+		q.lines, q.bytes = append(q.lines, append([]byte{}, line...)), q.bytes+len(line)
+		q.changed.Signal()
+	case w.audit:
+		q.dropped.audit++
+		fallthrough
+	default:
+		q.dropped.all++
+	}
+	return len(line), nil
+}
+
+// queueHandler passes audit lines to one handler, and other lines to the embedded one.
+type queueHandler struct {
+	slog.Handler
+	audit slog.Handler
+	queue *LogQueue
+}
+
+func (h queueHandler) Handle(ctx context.Context, r slog.Record) error {
+	if r.Message == AuditMessage {
+		return h.audit.Handle(ctx, r)
+	}
+	return h.Handler.Handle(ctx, r)
+}
+
+func (h queueHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return queueHandler{h.Handler.WithAttrs(attrs), h.audit.WithAttrs(attrs), h.queue}
+}
+
+func (h queueHandler) WithGroup(name string) slog.Handler {
+	return queueHandler{h.Handler.WithGroup(name), h.audit.WithGroup(name), h.queue}
+}

@@ -1,0 +1,69 @@
+package telemetry
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"testing/synctest"
+)
+
+// blockedWriter accepts nothing until open is closed.
+type blockedWriter struct {
+	open chan struct{}
+	bytes.Buffer
+}
+
+func (w *blockedWriter) Write(p []byte) (int, error) {
+	<-w.open
+	return w.Buffer.Write(p)
+}
+
+func textFormat(w io.Writer) slog.Handler { return slog.NewTextHandler(w, nil) }
+
+func TestABlockedLogDropsAndCountsLines(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &blockedWriter{open: make(chan struct{})}
+		q := NewLogQueue(w, textFormat)
+		log, padding := q.Logger().With("part", "test"), strings.Repeat("x", 1<<20)
+		const lines, auditLines = 10, 40
+		log.Info("first")
+		synctest.Wait()
+		for range lines {
+			log.Info("noise", "padding", padding)
+		}
+		for i := range auditLines {
+			log.Info(AuditMessage, "number", i, "padding", padding)
+		}
+		metrics := httptest.NewRecorder()
+		(&Server{log: log}).metricsHandler(nil).ServeHTTP(metrics, httptest.NewRequest("GET", "/metrics", nil))
+		close(w.open)
+		q.Close()
+
+		text := strings.ReplaceAll(w.String(), padding, "")
+		noise, audit := strings.Count(text, "msg=noise part=test"), strings.Count(text, "msg=audit part=test")
+		if noise == lines || audit == auditLines || !strings.Contains(text, "number=20") {
+			t.Errorf("got %d lines and %d audit lines, want some of both dropped, and the audit lines last", noise, audit)
+		}
+		dropped := lines + auditLines - noise - audit
+		if want := fmt.Sprintf("lines=%d audit_lines=%d\n", dropped, auditLines-audit); !strings.Contains(text, want) {
+			t.Errorf("the log lacks %q:\n%s", want, text)
+		}
+		if want := fmt.Sprintf("millrace_log_lines_dropped_total %d\n", dropped); !strings.Contains(metrics.Body.String(), want) {
+			t.Errorf("the metrics lack %q", want)
+		}
+	})
+}
+
+func TestCloseDoesNotWaitForABlockedLog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &blockedWriter{open: make(chan struct{})}
+		defer close(w.open)
+		q := NewLogQueue(w, textFormat)
+		q.Logger().Info("stuck")
+		q.Close()
+	})
+}

@@ -11,7 +11,9 @@ import (
 )
 
 func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
-	added := &facts.JobAdded{At: int64(l.now), Key: e.Key, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads}
+	added := &facts.JobAdded{
+		At: int64(l.now), Key: e.Key, TemporaryKey: e.TemporaryKey, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads,
+	}
 	if k := l.state.Key(e.Settings.User, e.Key); e.Key != "" && k != nil {
 		return answerKnown(state.SumOf(added), k)
 	}
@@ -176,16 +178,9 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 func (l *Ledger) forget(j *state.Job) {
 	l.memory.add(j, -1)
 	l.countEnded(j, -1)
+	delete(l.readers, j.ID)
 	l.record(&facts.JobForgotten{At: int64(l.now), Job: uint64(j.ID)})
 	l.promise(JobForgotten{j.ID})
-}
-
-// expires returns when an ended job is forgotten.
-func (l *Ledger) expires(j *state.Job) plan.Time {
-	if d := j.Settings.KeepFor.AsDuration(); d > 0 {
-		return j.Ended.Add(d)
-	}
-	return j.Ended.Add(l.cfg.KeepFor)
 }
 
 // expireAt schedules expiryDue, unless it is scheduled for an earlier time.
@@ -213,40 +208,7 @@ func (l *Ledger) expiryDue() {
 			l.forget(j)
 		}
 	}
-	before, old := l.now.Add(-l.cfg.KeepKey), false
-	for _, k := range l.state.Keys {
-		if k.Gone != 0 {
-			old = old || k.Gone < before
-			next = min(next, max(k.Gone.Add(l.cfg.KeepKey)+1, l.now.Add(keysEvery)))
-		}
-	}
-	if old {
-		l.record(&facts.KeysDropped{Before: int64(before)})
-	}
-	l.expireAt(next)
-}
-
-// keysEvery is the shortest interval between searches for expired keys.
-const keysEvery = plan.Duration(60e9)
-
-// maxKeys limits the remembered keys. Each takes about 300 bytes.
-const maxKeys = 200_000
-
-// pruneKeys drops the older half of the keys of forgotten jobs, if there are too many keys.
-func (l *Ledger) pruneKeys() {
-	if len(l.state.Keys) <= maxKeys {
-		return
-	}
-	var gone []plan.Time
-	for _, k := range l.state.Keys {
-		if k.Gone != 0 {
-			gone = append(gone, k.Gone)
-		}
-	}
-	if len(gone) > 0 {
-		slices.Sort(gone)
-		l.record(&facts.KeysDropped{Before: int64(gone[len(gone)/2] + 1)})
-	}
+	l.expireAt(min(next, l.expireKeys()))
 }
 
 // pinned reports whether a job is kept for its own keep time, regardless of KeepJobs. The store of
@@ -263,31 +225,34 @@ func (l *Ledger) countEnded(j *state.Job, n int) {
 }
 
 // prune forgets ended jobs when there are more than KeepJobs. The user with the most ended jobs
-// loses the oldest first, so that one user can't push out another user's results.
+// loses one first, so that one user can't push out another user's results. It is the job that has
+// been neither run nor read for the longest time. Jobs with open readers stay, and don't count; the
+// shell limits their number.
 func (l *Ledger) prune() {
 	if l.prunable <= l.cfg.KeepJobs {
 		return
 	}
-	ended, users := map[string][]*state.Job{}, []string{}
+	ended, users, unread := map[string][]*state.Job{}, []string{}, 0
 	for _, j := range l.state.Jobs {
-		if user := j.Settings.User; j.Phase.Over() && !l.pinned(j.Settings) {
+		if user := j.Settings.User; j.Phase.Over() && !l.pinned(j.Settings) && !j.Reading {
 			if len(ended[user]) == 0 {
 				users = append(users, user)
 			}
 			ended[user] = append(ended[user], j)
+			unread++
 		}
 	}
 	for _, list := range ended {
-		slices.SortStableFunc(list, func(a, b *state.Job) int { return cmp.Compare(a.Ended, b.Ended) })
+		slices.SortStableFunc(list, func(a, b *state.Job) int { return cmp.Compare(max(a.Ended, a.LastRead), max(b.Ended, b.LastRead)) })
 	}
-	for l.prunable > l.cfg.KeepJobs-l.cfg.KeepJobs/pruneDivisor {
+	for ; unread > l.cfg.KeepJobs-l.cfg.KeepJobs/pruneDivisor; unread-- {
 		most := slices.MaxFunc(users, func(a, b string) int { return cmp.Compare(len(ended[a]), len(ended[b])) })
 		l.forget(ended[most][0])
 		ended[most] = ended[most][1:]
 	}
 }
 
-// pruneDivisor makes prune go a twentieth below the limit, so that it runs rarely.
+// pruneDivisor makes prune and pruneKeys go a twentieth below the limit, so that they run rarely.
 const pruneDivisor = 20
 
 func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {

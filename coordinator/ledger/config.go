@@ -62,11 +62,18 @@ type Config struct {
 	// PlanTime is the time limit of planning for a job without a batch timeout. MaxBatchTime
 	// caps every job's time limit, unless it is 0.
 	PlanTime, MaxBatchTime time.Duration
-	// KeepFor is the default time for which an ended job and its result are kept. KeepKey is how
-	// much longer its submission key is kept.
-	KeepFor, KeepKey time.Duration
+	// KeepFor is the default time for which an ended job and its result are kept.
+	KeepFor time.Duration
+	// KeepAfterRead is how long a job is kept after its last reader, which may want to resume.
+	// MaxReadDelay is the longest time by which readers delay a job's expiry.
+	KeepAfterRead, MaxReadDelay time.Duration
+	// KeepKey is how long a submission's key outlives its job. KeepTemporaryKey is the same for a key
+	// that the client made up.
+	KeepKey, KeepTemporaryKey time.Duration
 	// KeepJobs limits ended jobs, MaxJobs live jobs, and MaxCordoned cordoned names.
 	KeepJobs, MaxJobs, MaxCordoned int
+	// MaxKeys limits the keys of forgotten jobs. Each takes about 300 bytes.
+	MaxKeys int
 
 	// MaxHeld limits the memory of live and kept jobs, in bytes.
 	MaxHeld int64
@@ -100,7 +107,9 @@ func DefaultConfig() Config {
 		PreemptAfter: 30 * time.Second, PlanTime: 10 * time.Minute,
 		MergeFanIn: 64, MergeBytes: 8 << 20,
 		InlineBytes: 16 << 10, MaxInline: 8 << 20, MaxOutputs: 500_000, UnreadBytes: 1 << 30, UnreadOutputs: 2_000,
-		KeepFor: time.Hour, KeepKey: 24 * time.Hour, KeepJobs: 1_000, MaxJobs: 20_000, MaxCordoned: 100_000,
+		KeepFor: time.Hour, KeepAfterRead: 15 * time.Minute, MaxReadDelay: 24 * time.Hour,
+		KeepKey: 24 * time.Hour, KeepTemporaryKey: 10 * time.Minute,
+		KeepJobs: 1_000, MaxJobs: 20_000, MaxCordoned: 100_000, MaxKeys: 200_000,
 		MaxHeld: 256 << 20, WaitForWorker: 24 * time.Hour, UploadGone: 10 * time.Minute,
 	}
 }

@@ -18,8 +18,10 @@ type (
 	JobSubmitted struct {
 		// Key makes the submission idempotent, unless it is empty. The same key with another Spec
 		// is refused.
-		Key      string
-		Settings *facts.Settings
+		Key string
+		// TemporaryKey: the client made up Key, only to repeat its call.
+		TemporaryKey bool
+		Settings     *facts.Settings
 		// Spec is the job as its user wrote it. Equal jobs have equal bytes.
 		Spec     []byte
 		PlanOnly bool
@@ -51,6 +53,10 @@ type (
 		Job  plan.JobID
 		Spec []byte
 	}
+	// ReaderOpened: a client began to read a job's result, dead letters or logs.
+	ReaderOpened struct{ Job plan.JobID }
+	// ReaderClosed: such a read has ended or broken off.
+	ReaderClosed struct{ Job plan.JobID }
 	// ResultSent: a read-once result was sent to its client up to a position.
 	ResultSent struct {
 		Job plan.JobID
@@ -157,3 +163,6 @@ type (
 
 // Ticked: the Wake time of a [Decision] has come.
 type Ticked struct{}
+
+// ClockRead: the leader's wall clock shows a time. See [Ledger.WallClockMoved].
+type ClockRead struct{ Wall plan.Time }

@@ -38,7 +38,7 @@ func (l *Ledger) Jobs(limit int, match func(*state.Job) bool, at plan.Time) []wh
 }
 
 func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
-	v := why.Job{Job: sj, Stats: why.StatsOf(sj, at)}
+	v := why.Job{Job: sj, Stats: why.StatsOf(sj, at), Skew: l.state.Skew}
 	if sj.Phase.Over() {
 		v.Expires = l.expires(sj)
 	}

@@ -44,7 +44,8 @@ type Ledger struct {
 	timers   timers
 	expiry   plan.Time // the time of the next expiryDue
 	memory   memoryUse
-	prunable int // ended jobs that are not pinned
+	readers  map[plan.JobID]int // the number of open readers of each job that has any
+	prunable int                // ended jobs that are not pinned
 	decision Decision
 	initial  Decision   // what New decided; the first step returns it
 	changed  plan.JobID // the job last notified in this step
@@ -66,20 +67,18 @@ type Decision struct {
 	Wake plan.Time
 }
 
-// New returns the ledger for a leader's new term. It panics if the term is not higher than all
-// earlier ones.
-func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Time) *Ledger {
+// New returns the ledger for a leader's new term, which begins at a time on the wall clock. It panics
+// if the term is not higher than all earlier ones.
+func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.Time) *Ledger {
 	if term <= s.Term() {
 		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.Term()))
 	}
-	for _, j := range s.Jobs { // the previous leader's clock may have been ahead
-		at = max(at, j.Submitted, j.Ended)
-	}
+	at := startTime(s, wall)
 	l := &Ledger{
 		cfg: cfg, state: s, log: log, term: term, now: at, expiry: plan.Never,
 		fleet: workers.New(cfg.Fleet), loads: map[*workers.Worker]*workerLoad{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
 		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{},
-		pools: map[string]*pool{}, excluding: map[plan.JobID]bool{}, memory: newMemoryUse(0),
+		pools: map[string]*pool{}, excluding: map[plan.JobID]bool{}, memory: newMemoryUse(0), readers: map[plan.JobID]int{},
 	}
 	l.timers.less, l.candidates.less = timer.before, l.servedBefore
 	for _, id := range s.Workers {
@@ -99,12 +98,14 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 	if len(l.awaited) > 0 {
 		l.schedule(l.awaitBy, l.endGrace)
 	}
-	l.record(&facts.TermBegan{Term: uint64(term)}) // last, so that the leases of existing jobs don't depend on it
+	l.record(&facts.TermBegan{Term: uint64(term)}) // late, so that the leases of existing jobs don't depend on it
+	l.closeOldReaders()
 	l.initial, l.decision = l.decision, Decision{}
 	return l
 }
 
-// Now is the time of the last step. Before the first step it may be ahead of the leader's clock.
+// Now is the time of the last step. Before the first step it is the time from which the shell must
+// count, which may differ from the wall clock's.
 func (l *Ledger) Now() plan.Time { return l.now }
 
 // State returns the durable state. The caller must not change it.
@@ -186,6 +187,10 @@ func (l *Ledger) handle(e Event) {
 		l.answer(e.Job, l.lettersDropped(e))
 	case JobRetried:
 		l.answer(e.Job, l.jobRetried(e))
+	case ReaderOpened:
+		l.readerOpened(e)
+	case ReaderClosed:
+		l.readerClosed(e)
 	case ResultSent:
 		l.resultSent(e)
 	case ResultConsumed:
@@ -214,6 +219,8 @@ func (l *Ledger) handle(e Event) {
 		l.outcomesReported(e)
 	case WorkerDraining:
 		l.workerDraining(e)
+	case ClockRead:
+		l.clockRead(e)
 	case Ticked:
 	default:
 		panic(fmt.Sprintf("ledger: unknown event %T", e))

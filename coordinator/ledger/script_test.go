@@ -218,6 +218,8 @@ func (h *harness) configure(a args) {
 			c.DefaultQuota = int(a.num(name))
 		case "keep":
 			c.KeepJobs = int(a.num(name))
+		case "keys":
+			c.MaxKeys = int(a.num(name))
 		case "jobs":
 			c.MaxJobs = int(a.num(name))
 		case "held":
@@ -280,6 +282,10 @@ func (h *harness) event(a args) ledger.Event {
 		return ledger.JobRemoved{Job: h.job(a)}
 	case "again":
 		return ledger.JobRetried{Job: h.job(a), Spec: []byte(a.named["spec"])}
+	case "open":
+		return ledger.ReaderOpened{Job: h.job(a)}
+	case "close":
+		return ledger.ReaderClosed{Job: h.job(a)}
 	case "sent":
 		return ledger.ResultSent{Job: h.job(a), To: plan.Position(a.num("to"))}
 	case "consume":
@@ -353,7 +359,7 @@ func labels(words []string) map[string]string {
 func (h *harness) submitted(a args) ledger.Event {
 	weight, _ := strconv.ParseFloat(a.named["weight"], 64)
 	return ledger.JobSubmitted{
-		Key: a.named["key"], Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
+		Key: a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.Settings{
 			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},

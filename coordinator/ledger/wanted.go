@@ -50,7 +50,7 @@ func (l *Ledger) wants(j *job, at plan.Time) float64 {
 	if j.Settings.FinishBy > 0 {
 		least = minRequestedFinish
 	}
-	slots := j.work.wants(j.finishBy().Sub(at), least)
+	slots := j.work.wants(l.finishBy(j).Sub(at), least)
 	if most := j.Settings.Limits.GetMaxConcurrency(); most > 0 {
 		slots = min(slots, float64(most))
 	}
@@ -89,10 +89,10 @@ func (k *work) wants(within, least time.Duration) float64 {
 }
 
 // finishBy is the job's target time, less the reserve.
-func (j *job) finishBy() plan.Time {
+func (l *Ledger) finishBy(j *job) plan.Time {
 	has := defaultFinish
 	if by := plan.Time(j.Settings.FinishBy); by > 0 {
-		has = by.Sub(j.Began())
+		has = by.Sub(j.Began().Add(l.state.Skew))
 	}
 	return j.Began().Add(has - has/reserveDivisor)
 }

@@ -30,11 +30,12 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
 	settings.Rereads = r.GetRereads()
 	return ledger.JobSubmitted{
-		Key:      r.GetKey(),
-		Settings: settings,
-		Spec:     plan.Marshal(r.GetSpec()),
-		PlanOnly: r.GetPlanOnly(),
-		Uploads:  uploads(r.GetUploads()),
+		Key:          r.GetKey(),
+		TemporaryKey: r.GetTemporaryKey(),
+		Settings:     settings,
+		Spec:         plan.Marshal(r.GetSpec()),
+		PlanOnly:     r.GetPlanOnly(),
+		Uploads:      uploads(r.GetUploads()),
 	}
 }
 

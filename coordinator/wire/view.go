@@ -39,7 +39,7 @@ func Job(v why.Job, id string) *pb.Job {
 		Paused:    v.Paused,
 		Uploading: v.Uploading,
 		Stats:     stats(v),
-		Submitted: Timestamp(v.Submitted),
+		Submitted: Timestamp(v.Submitted.Add(v.Skew)),
 		Notes:     notes(v),
 		User:      v.Settings.User,
 		Retriable: v.CanReopen(),
@@ -51,7 +51,7 @@ func Job(v why.Job, id string) *pb.Job {
 		j.FinishBy = Timestamp(plan.Time(v.Settings.FinishBy))
 	}
 	if v.Phase.Over() {
-		j.Ended, j.Expires = Timestamp(v.Ended), Timestamp(v.Expires)
+		j.Ended, j.Expires = Timestamp(v.Ended.Add(v.Skew)), Timestamp(v.Expires.Add(v.Skew))
 	}
 	if v.Phase == state.PhaseDone && v.Result() != nil {
 		j.ResultBytes = v.Result().Bytes

@@ -29,7 +29,7 @@ const (
 )
 
 // Fact is a durable change of the ledger's state. Times are in nanoseconds since 1970, on the
-// leader's clock.
+// ledger's clock: see SkewSet.
 type Fact struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Each message below describes its change.
@@ -56,6 +56,8 @@ type Fact struct {
 	//	*Fact_JobReopened
 	//	*Fact_BanSet
 	//	*Fact_JobRestarted
+	//	*Fact_ReadingSet
+	//	*Fact_SkewSet
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -278,6 +280,24 @@ func (x *Fact) GetJobRestarted() *JobRestarted {
 	return nil
 }
 
+func (x *Fact) GetReadingSet() *ReadingSet {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_ReadingSet); ok {
+			return x.ReadingSet
+		}
+	}
+	return nil
+}
+
+func (x *Fact) GetSkewSet() *SkewSet {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_SkewSet); ok {
+			return x.SkewSet
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -362,6 +382,14 @@ type Fact_JobRestarted struct {
 	JobRestarted *JobRestarted `protobuf:"bytes,20,opt,name=job_restarted,json=jobRestarted,oneof"`
 }
 
+type Fact_ReadingSet struct {
+	ReadingSet *ReadingSet `protobuf:"bytes,21,opt,name=reading_set,json=readingSet,oneof"`
+}
+
+type Fact_SkewSet struct {
+	SkewSet *SkewSet `protobuf:"bytes,22,opt,name=skew_set,json=skewSet,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -401,6 +429,10 @@ func (*Fact_JobReopened) isFact_Change() {}
 func (*Fact_BanSet) isFact_Change() {}
 
 func (*Fact_JobRestarted) isFact_Change() {}
+
+func (*Fact_ReadingSet) isFact_Change() {}
+
+func (*Fact_SkewSet) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -663,7 +695,9 @@ type JobAdded struct {
 	Spec     []byte `protobuf:"bytes,4,opt,name=spec" json:"spec,omitempty"`
 	PlanOnly bool   `protobuf:"varint,5,opt,name=plan_only,json=planOnly" json:"plan_only,omitempty"`
 	// The files that the client will upload, as an encoded JobContext.
-	Uploads       []byte `protobuf:"bytes,6,opt,name=uploads" json:"uploads,omitempty"`
+	Uploads []byte `protobuf:"bytes,6,opt,name=uploads" json:"uploads,omitempty"`
+	// The client made up the key, only to repeat its call.
+	TemporaryKey  bool `protobuf:"varint,7,opt,name=temporary_key,json=temporaryKey" json:"temporary_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -740,6 +774,13 @@ func (x *JobAdded) GetUploads() []byte {
 	return nil
 }
 
+func (x *JobAdded) GetTemporaryKey() bool {
+	if x != nil {
+		return x.TemporaryKey
+	}
+	return false
+}
+
 // Settings are the options of a submission that the ledger needs, with their defaults applied.
 type Settings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -751,7 +792,7 @@ type Settings struct {
 	Delay *durationpb.Duration `protobuf:"bytes,3,opt,name=delay" json:"delay,omitempty"`
 	// The job's limits, as submitted.
 	Limits *millracev1.Limits `protobuf:"bytes,4,opt,name=limits" json:"limits,omitempty"`
-	// The target time from which the wanted slots are computed; 0 for none.
+	// The target time from which the wanted slots are computed, on the wall clock; 0 for none.
 	FinishBy int64 `protobuf:"varint,5,opt,name=finish_by,json=finishBy" json:"finish_by,omitempty"`
 	// A batch's retries + 1. 0 means 4, or no limit in a serial stage.
 	MaxAttempts uint32 `protobuf:"varint,6,opt,name=max_attempts,json=maxAttempts" json:"max_attempts,omitempty"`
@@ -2037,10 +2078,11 @@ func (x *JobForgotten) GetJob() uint64 {
 	return 0
 }
 
-// KeysDropped: the keys of jobs that were forgotten before a time are free.
+// KeysDropped: the keys of forgotten jobs are free.
 type KeysDropped struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Before        int64                  `protobuf:"varint,1,opt,name=before" json:"before,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The jobs, ascending.
+	Jobs          []uint64 `protobuf:"varint,1,rep,packed,name=jobs" json:"jobs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2075,9 +2117,124 @@ func (*KeysDropped) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
 }
 
-func (x *KeysDropped) GetBefore() int64 {
+func (x *KeysDropped) GetJobs() []uint64 {
 	if x != nil {
-		return x.Before
+		return x.Jobs
+	}
+	return nil
+}
+
+// ReadingSet: a job has got its first open reader, or has lost its last one.
+type ReadingSet struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	At            int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
+	Job           uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
+	Reading       bool                   `protobuf:"varint,3,opt,name=reading" json:"reading,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadingSet) Reset() {
+	*x = ReadingSet{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadingSet) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadingSet) ProtoMessage() {}
+
+func (x *ReadingSet) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadingSet.ProtoReflect.Descriptor instead.
+func (*ReadingSet) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *ReadingSet) GetAt() int64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *ReadingSet) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
+func (x *ReadingSet) GetReading() bool {
+	if x != nil {
+		return x.Reading
+	}
+	return false
+}
+
+// SkewSet: the leader's wall clock was set, and the ledger's clock was not.
+type SkewSet struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	At    int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
+	// How far the wall clock is now ahead of the ledger's, in nanoseconds.
+	Skew          int64 `protobuf:"zigzag64,2,opt,name=skew" json:"skew,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SkewSet) Reset() {
+	*x = SkewSet{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SkewSet) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SkewSet) ProtoMessage() {}
+
+func (x *SkewSet) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SkewSet.ProtoReflect.Descriptor instead.
+func (*SkewSet) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *SkewSet) GetAt() int64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *SkewSet) GetSkew() int64 {
+	if x != nil {
+		return x.Skew
 	}
 	return 0
 }
@@ -2086,8 +2243,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xd0\n" +
-	"\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xcb\v\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2115,7 +2271,10 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x0fletters_dropped\x18\x11 \x01(\v2!.millrace.facts.v1.LettersDroppedH\x00R\x0elettersDropped\x12C\n" +
 	"\fjob_reopened\x18\x12 \x01(\v2\x1e.millrace.facts.v1.JobReopenedH\x00R\vjobReopened\x124\n" +
 	"\aban_set\x18\x13 \x01(\v2\x19.millrace.facts.v1.BanSetH\x00R\x06banSet\x12F\n" +
-	"\rjob_restarted\x18\x14 \x01(\v2\x1f.millrace.facts.v1.JobRestartedH\x00R\fjobRestartedB\b\n" +
+	"\rjob_restarted\x18\x14 \x01(\v2\x1f.millrace.facts.v1.JobRestartedH\x00R\fjobRestarted\x12@\n" +
+	"\vreading_set\x18\x15 \x01(\v2\x1d.millrace.facts.v1.ReadingSetH\x00R\n" +
+	"readingSet\x127\n" +
+	"\bskew_set\x18\x16 \x01(\v2\x1a.millrace.facts.v1.SkewSetH\x00R\askewSetB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"H\n" +
@@ -2129,14 +2288,15 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\bcordoned\x18\x02 \x01(\bR\bcordoned\"4\n" +
 	"\x06BanSet\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06banned\x18\x02 \x01(\bR\x06banned\"\xb0\x01\n" +
+	"\x06banned\x18\x02 \x01(\bR\x06banned\"\xd5\x01\n" +
 	"\bJobAdded\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
 	"\bsettings\x18\x03 \x01(\v2\x1b.millrace.facts.v1.SettingsR\bsettings\x12\x12\n" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
-	"\auploads\x18\x06 \x01(\fR\auploads\"\xfd\x05\n" +
+	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xfd\x05\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
@@ -2242,9 +2402,17 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\"0\n" +
 	"\fJobForgotten\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
-	"\x03job\x18\x02 \x01(\x04R\x03job\"%\n" +
-	"\vKeysDropped\x12\x16\n" +
-	"\x06before\x18\x01 \x01(\x03R\x06beforeB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
+	"\x03job\x18\x02 \x01(\x04R\x03job\"!\n" +
+	"\vKeysDropped\x12\x12\n" +
+	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"H\n" +
+	"\n" +
+	"ReadingSet\x12\x0e\n" +
+	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
+	"\x03job\x18\x02 \x01(\x04R\x03job\x12\x18\n" +
+	"\areading\x18\x03 \x01(\bR\areading\"-\n" +
+	"\aSkewSet\x12\x0e\n" +
+	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x12\n" +
+	"\x04skew\x18\x02 \x01(\x12R\x04skewB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (
 	file_millrace_facts_v1_facts_proto_rawDescOnce sync.Once
@@ -2258,7 +2426,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                 // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),            // 1: millrace.facts.v1.TermBegan
@@ -2285,20 +2453,22 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*LettersDropped)(nil),       // 22: millrace.facts.v1.LettersDropped
 	(*JobForgotten)(nil),         // 23: millrace.facts.v1.JobForgotten
 	(*KeysDropped)(nil),          // 24: millrace.facts.v1.KeysDropped
-	nil,                          // 25: millrace.facts.v1.Settings.LabelsEntry
-	(*durationpb.Duration)(nil),  // 26: google.protobuf.Duration
-	(*millracev1.Limits)(nil),    // 27: millrace.v1.Limits
-	(*millracev1.Range)(nil),     // 28: millrace.v1.Range
-	(millracev1.LeaseKind)(0),    // 29: millrace.v1.LeaseKind
-	(*millracev1.Output)(nil),    // 30: millrace.v1.Output
-	(*millracev1.Counters)(nil),  // 31: millrace.v1.Counters
-	(*millracev1.Failure)(nil),   // 32: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),  // 33: millrace.v1.SlotTime
-	(*millracev1.Plan)(nil),      // 34: millrace.v1.Plan
-	(*millracev1.Fence)(nil),     // 35: millrace.v1.Fence
-	(millracev1.OutcomeClass)(0), // 36: millrace.v1.OutcomeClass
-	(millracev1.JobState)(0),     // 37: millrace.v1.JobState
-	(*millracev1.Split)(nil),     // 38: millrace.v1.Split
+	(*ReadingSet)(nil),           // 25: millrace.facts.v1.ReadingSet
+	(*SkewSet)(nil),              // 26: millrace.facts.v1.SkewSet
+	nil,                          // 27: millrace.facts.v1.Settings.LabelsEntry
+	(*durationpb.Duration)(nil),  // 28: google.protobuf.Duration
+	(*millracev1.Limits)(nil),    // 29: millrace.v1.Limits
+	(*millracev1.Range)(nil),     // 30: millrace.v1.Range
+	(millracev1.LeaseKind)(0),    // 31: millrace.v1.LeaseKind
+	(*millracev1.Output)(nil),    // 32: millrace.v1.Output
+	(*millracev1.Counters)(nil),  // 33: millrace.v1.Counters
+	(*millracev1.Failure)(nil),   // 34: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),  // 35: millrace.v1.SlotTime
+	(*millracev1.Plan)(nil),      // 36: millrace.v1.Plan
+	(*millracev1.Fence)(nil),     // 37: millrace.v1.Fence
+	(millracev1.OutcomeClass)(0), // 38: millrace.v1.OutcomeClass
+	(millracev1.JobState)(0),     // 39: millrace.v1.JobState
+	(*millracev1.Split)(nil),     // 40: millrace.v1.Split
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -2321,45 +2491,47 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	20, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	5,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
 	21, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	7,  // 20: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
-	26, // 21: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
-	27, // 22: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
-	8,  // 23: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
-	26, // 24: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
-	25, // 25: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
-	9,  // 26: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
-	28, // 27: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
-	29, // 28: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	28, // 29: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	30, // 30: millrace.facts.v1.RangeDone.output:type_name -> millrace.v1.Output
-	31, // 31: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	26, // 32: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	32, // 33: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	30, // 34: millrace.facts.v1.RangeDone.letters:type_name -> millrace.v1.Output
-	33, // 35: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
-	34, // 36: millrace.facts.v1.RangeDone.plan:type_name -> millrace.v1.Plan
-	35, // 37: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.v1.Fence
-	28, // 38: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	36, // 39: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	32, // 40: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	28, // 41: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	28, // 42: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	28, // 43: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	37, // 44: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	19, // 45: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	33, // 46: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	36, // 47: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	32, // 48: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	29, // 49: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	28, // 50: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	38, // 51: millrace.facts.v1.Fault.inputs:type_name -> millrace.v1.Split
-	32, // 52: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	33, // 53: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	54, // [54:54] is the sub-list for method output_type
-	54, // [54:54] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	25, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
+	26, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
+	7,  // 22: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
+	28, // 23: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
+	29, // 24: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
+	8,  // 25: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
+	28, // 26: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
+	27, // 27: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
+	9,  // 28: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
+	30, // 29: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
+	31, // 30: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	30, // 31: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	32, // 32: millrace.facts.v1.RangeDone.output:type_name -> millrace.v1.Output
+	33, // 33: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	28, // 34: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	34, // 35: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
+	32, // 36: millrace.facts.v1.RangeDone.letters:type_name -> millrace.v1.Output
+	35, // 37: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
+	36, // 38: millrace.facts.v1.RangeDone.plan:type_name -> millrace.v1.Plan
+	37, // 39: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.v1.Fence
+	30, // 40: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	38, // 41: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	34, // 42: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	30, // 43: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	30, // 44: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	30, // 45: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	39, // 46: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	19, // 47: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	35, // 48: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	38, // 49: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	34, // 50: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	31, // 51: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	30, // 52: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	40, // 53: millrace.facts.v1.Fault.inputs:type_name -> millrace.v1.Split
+	34, // 54: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	35, // 55: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	56, // [56:56] is the sub-list for method output_type
+	56, // [56:56] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -2388,6 +2560,8 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_JobReopened)(nil),
 		(*Fact_BanSet)(nil),
 		(*Fact_JobRestarted)(nil),
+		(*Fact_ReadingSet)(nil),
+		(*Fact_SkewSet)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2395,7 +2569,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   26,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

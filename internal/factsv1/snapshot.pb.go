@@ -39,6 +39,8 @@ type Snapshot struct {
 	Workers       []string               `protobuf:"bytes,7,rep,name=workers" json:"workers,omitempty"`
 	Banned        []string               `protobuf:"bytes,8,rep,name=banned" json:"banned,omitempty"`
 	Certified     []*Certified           `protobuf:"bytes,9,rep,name=certified" json:"certified,omitempty"`
+	Skew          int64                  `protobuf:"zigzag64,10,opt,name=skew" json:"skew,omitempty"`
+	SkewedAt      int64                  `protobuf:"varint,11,opt,name=skewed_at,json=skewedAt" json:"skewed_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -136,6 +138,20 @@ func (x *Snapshot) GetCertified() []*Certified {
 	return nil
 }
 
+func (x *Snapshot) GetSkew() int64 {
+	if x != nil {
+		return x.Skew
+	}
+	return 0
+}
+
+func (x *Snapshot) GetSkewedAt() int64 {
+	if x != nil {
+		return x.SkewedAt
+	}
+	return 0
+}
+
 // Term marks the start of a leader's term.
 type Term struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -197,6 +213,7 @@ type Key struct {
 	Job           uint64                 `protobuf:"varint,3,opt,name=job" json:"job,omitempty"`
 	Sum           uint64                 `protobuf:"fixed64,4,opt,name=sum" json:"sum,omitempty"`
 	Gone          int64                  `protobuf:"varint,5,opt,name=gone" json:"gone,omitempty"`
+	Temporary     bool                   `protobuf:"varint,6,opt,name=temporary" json:"temporary,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -264,6 +281,13 @@ func (x *Key) GetGone() int64 {
 		return x.Gone
 	}
 	return 0
+}
+
+func (x *Key) GetTemporary() bool {
+	if x != nil {
+		return x.Temporary
+	}
+	return false
 }
 
 // Certified is a worker with the name in its certificate.
@@ -361,8 +385,11 @@ type Job struct {
 	Rested         int64               `protobuf:"varint,33,opt,name=rested" json:"rested,omitempty"`
 	Basis          uint64              `protobuf:"varint,34,opt,name=basis" json:"basis,omitempty"`
 	Before         *Before             `protobuf:"bytes,35,opt,name=before" json:"before,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Readers.
+	Reading       bool  `protobuf:"varint,36,opt,name=reading" json:"reading,omitempty"`
+	LastRead      int64 `protobuf:"varint,37,opt,name=last_read,json=lastRead" json:"last_read,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
@@ -638,6 +665,20 @@ func (x *Job) GetBefore() *Before {
 		return x.Before
 	}
 	return nil
+}
+
+func (x *Job) GetReading() bool {
+	if x != nil {
+		return x.Reading
+	}
+	return false
+}
+
+func (x *Job) GetLastRead() int64 {
+	if x != nil {
+		return x.LastRead
+	}
+	return 0
 }
 
 // Pauses measures the time that a job is paused.
@@ -1152,7 +1193,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xcc\x02\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xfd\x02\n" +
 	"\bSnapshot\x12\x14\n" +
 	"\x05facts\x18\x01 \x01(\x04R\x05facts\x12-\n" +
 	"\x05terms\x18\x02 \x03(\v2\x17.millrace.facts.v1.TermR\x05terms\x12\x19\n" +
@@ -1162,19 +1203,23 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\bcordoned\x18\x06 \x03(\tR\bcordoned\x12\x18\n" +
 	"\aworkers\x18\a \x03(\tR\aworkers\x12\x16\n" +
 	"\x06banned\x18\b \x03(\tR\x06banned\x12:\n" +
-	"\tcertified\x18\t \x03(\v2\x1c.millrace.facts.v1.CertifiedR\tcertified\"4\n" +
+	"\tcertified\x18\t \x03(\v2\x1c.millrace.facts.v1.CertifiedR\tcertified\x12\x12\n" +
+	"\x04skew\x18\n" +
+	" \x01(\x12R\x04skew\x12\x1b\n" +
+	"\tskewed_at\x18\v \x01(\x03R\bskewedAt\"4\n" +
 	"\x04Term\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05facts\x18\x02 \x01(\x04R\x05facts\"e\n" +
+	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\x83\x01\n" +
 	"\x03Key\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x10\n" +
 	"\x03job\x18\x03 \x01(\x04R\x03job\x12\x10\n" +
 	"\x03sum\x18\x04 \x01(\x06R\x03sum\x12\x12\n" +
-	"\x04gone\x18\x05 \x01(\x03R\x04gone\"E\n" +
+	"\x04gone\x18\x05 \x01(\x03R\x04gone\x12\x1c\n" +
+	"\ttemporary\x18\x06 \x01(\bR\ttemporary\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xb9\t\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xf0\t\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
@@ -1212,7 +1257,9 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x0fearlier_retries\x18  \x01(\x03R\x0eearlierRetries\x12\x16\n" +
 	"\x06rested\x18! \x01(\x03R\x06rested\x12\x14\n" +
 	"\x05basis\x18\" \x01(\x04R\x05basis\x121\n" +
-	"\x06before\x18# \x01(\v2\x19.millrace.facts.v1.BeforeR\x06before\"2\n" +
+	"\x06before\x18# \x01(\v2\x19.millrace.facts.v1.BeforeR\x06before\x12\x18\n" +
+	"\areading\x18$ \x01(\bR\areading\x12\x1b\n" +
+	"\tlast_read\x18% \x01(\x03R\blastRead\"2\n" +
 	"\x06Pauses\x12\x12\n" +
 	"\x04past\x18\x01 \x01(\x03R\x04past\x12\x14\n" +
 	"\x05since\x18\x02 \x01(\x03R\x05since\"\xbb\x02\n" +

@@ -50,6 +50,8 @@ func (s *State) apply(f Fact) error {
 		return s.jobAdded(f)
 	case *facts.KeysDropped:
 		s.keysDropped(f)
+	case *facts.SkewSet:
+		s.Skew, s.SkewedAt = plan.Duration(f.Skew), plan.Time(f.At)
 	default:
 		return s.applyToJob(f)
 	}
@@ -98,6 +100,8 @@ func (s *State) applyToJob(f Fact) error {
 		return s.updateJob(f.Range.GetJob(), func(j *Job) error { return j.packed(f) })
 	case *facts.ResultRead:
 		return s.updateJob(f.Range.GetJob(), func(j *Job) error { return j.resultRead(f) })
+	case *facts.ReadingSet:
+		return s.updateJob(f.Job, func(j *Job) error { j.Reading, j.LastRead = f.Reading, plan.Time(f.At); return nil })
 	case *facts.JobForgotten:
 		return s.updateJob(f.Job, func(j *Job) error { return s.forget(j, plan.Time(f.At)) })
 	}
@@ -154,7 +158,7 @@ func (s *State) jobAdded(f *facts.JobAdded) error {
 	s.Jobs = append(s.Jobs, j)
 	s.jobs[j.ID] = j
 	if f.Key != "" {
-		k := &Key{Name: f.Key, User: j.Settings.User, Job: j.ID, Sum: SumOf(f)}
+		k := &Key{Name: f.Key, User: j.Settings.User, Job: j.ID, Sum: SumOf(f), Temporary: f.TemporaryKey}
 		s.Keys = append(s.Keys, k)
 		s.keys[keyOf{k.User, k.Name}] = k
 	}
@@ -176,11 +180,11 @@ func (s *State) forget(j *Job, at plan.Time) error {
 
 func (s *State) keysDropped(f *facts.KeysDropped) {
 	s.Keys = slices.DeleteFunc(s.Keys, func(k *Key) bool {
-		old := k.Gone != 0 && k.Gone < plan.Time(f.Before)
-		if old {
+		_, dropped := slices.BinarySearch(f.Jobs, uint64(k.Job))
+		if dropped {
 			delete(s.keys, keyOf{k.User, k.Name})
 		}
-		return old
+		return dropped
 	})
 }
 

@@ -22,6 +22,7 @@ func Restore(snapshot []byte) (*State, error) {
 	s.Terms, s.Jobs, s.Keys = convert(m.Terms, termFrom), convert(m.Jobs, r.job), convert(m.Keys, keyFrom)
 	s.Cordoned, s.Workers, s.Banned = names[plan.WorkerID](m.Cordoned), names[plan.WorkerID](m.Workers), m.Banned
 	s.Certified = convert(m.Certified, certifiedFrom)
+	s.Skew, s.SkewedAt = plan.Duration(m.Skew), plan.Time(m.SkewedAt)
 	if r.err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", r.err)
 	}
@@ -37,7 +38,7 @@ func Restore(snapshot []byte) (*State, error) {
 func termFrom(m *facts.Term) Term { return Term{Number: plan.Term(m.Number), Facts: m.Facts} }
 
 func keyFrom(m *facts.Key) *Key {
-	return &Key{Name: m.Name, User: m.User, Job: plan.JobID(m.Job), Sum: m.Sum, Gone: plan.Time(m.Gone)}
+	return &Key{Name: m.Name, User: m.User, Job: plan.JobID(m.Job), Sum: m.Sum, Gone: plan.Time(m.Gone), Temporary: m.Temporary}
 }
 
 func certifiedFrom(m *facts.Certified) Certified {
@@ -95,6 +96,9 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Rested:         plan.Duration(m.Rested),
 		Basis:          m.Basis,
 		Before:         r.before(m.Before),
+
+		Reading:  m.Reading,
+		LastRead: plan.Time(m.LastRead),
 	}
 	j.setPlan(m.Plan)
 	return j

@@ -26,6 +26,8 @@ func (s *State) Freeze() (snapshot func() []byte) {
 		Workers:   names[string](s.Workers),
 		Banned:    names[string](s.Banned),
 		Certified: convert(s.Certified, Certified.stored),
+		Skew:      int64(s.Skew),
+		SkewedAt:  int64(s.SkewedAt),
 	}
 	return func() []byte { return plan.Marshal(m) }
 }
@@ -33,7 +35,7 @@ func (s *State) Freeze() (snapshot func() []byte) {
 func (t Term) stored() *facts.Term { return &facts.Term{Number: uint64(t.Number), Facts: t.Facts} }
 
 func (k *Key) stored() *facts.Key {
-	return &facts.Key{Name: k.Name, User: k.User, Job: uint64(k.Job), Sum: k.Sum, Gone: int64(k.Gone)}
+	return &facts.Key{Name: k.Name, User: k.User, Job: uint64(k.Job), Sum: k.Sum, Gone: int64(k.Gone), Temporary: k.Temporary}
 }
 
 func (c Certified) stored() *facts.Certified {
@@ -80,6 +82,9 @@ func (j *Job) stored() *facts.Job {
 		Rested:         int64(j.Rested),
 		Basis:          j.Basis,
 		Before:         j.Before.stored(),
+
+		Reading:  j.Reading,
+		LastRead: int64(j.LastRead),
 	}
 }
 

@@ -33,6 +33,9 @@ type State struct {
 	Banned []string
 	// Certified lists the Workers that have a certificate, sorted by name.
 	Certified []Certified
+	// Skew is how far the wall clock is ahead of the ledger's time, as measured at SkewedAt.
+	Skew     plan.Duration
+	SkewedAt plan.Time
 
 	jobs map[plan.JobID]*Job
 	keys map[keyOf]*Key
@@ -59,6 +62,8 @@ type Key struct {
 	Job  plan.JobID
 	Sum  uint64    // the hash of the submission
 	Gone plan.Time // when the job was forgotten; 0 before
+	// Temporary: the client made up the key, only to repeat its call.
+	Temporary bool
 }
 
 // keyOf identifies a key.
@@ -125,6 +130,10 @@ type Job struct {
 	// outputs.
 	Read        plan.Position
 	ReadOutputs int64
+	// Reading: a client reads the result, the dead letters or the logs now. LastRead is when that
+	// last changed; 0 for never.
+	Reading  bool
+	LastRead plan.Time
 
 	released  []Release
 	planBytes int64 // see Planned

@@ -15,6 +15,8 @@ type Job struct {
 	Unable []Unfit
 	// Expires is when an ended job is forgotten; 0 before it has ended.
 	Expires plan.Time
+	// Skew converts the ledger's times to the wall clock's.
+	Skew plan.Duration
 }
 
 // Lease is a view of an active lease.

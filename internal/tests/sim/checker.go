@@ -53,6 +53,7 @@ type jobModel struct {
 	restarted  bool
 	expires    plan.Time // the end of its keep time
 	removed    bool      // its client has asked to remove it
+	reading    bool      // its client has begun a slow read, and not finished it
 	overlong   bool      // when it ended, its current stage read more than MaxOutputs outputs
 }
 
@@ -195,8 +196,12 @@ func (b *checker) checkFact(f state.Fact) {
 		}
 		b.checkEnd(id)
 	case *facts.JobForgotten:
-		if j, pruned := b.jobs[id], len(b.jobs) > b.w.params.ledger.KeepJobs; !pruned && !j.removed && plan.Time(f.At) < j.expires {
+		switch j, pruned := b.jobs[id], len(b.jobs) > b.w.params.ledger.KeepJobs; {
+		case pruned || j.removed:
+		case plan.Time(f.At) < j.expires:
 			b.fail("job %d is forgotten before its keep time is over", id)
+		case j.reading:
+			b.fail("job %d is forgotten under its reader", id)
 		}
 	}
 }

@@ -217,7 +217,32 @@ func (c *client) finish() {
 	case c.w.chance(0.3):
 		c.resubmitted = true
 		c.submit()
+	case c.def.number%2 == 0:
+		c.over = true // the world may settle meanwhile
+		c.readSlowly(c.w.now+slowRead, nil)
 	default:
 		c.over = true
 	}
+}
+
+// slowRead is how long a slow reader takes. That is longer than the short keep times.
+const slowRead = 70 * time.Second
+
+// readSlowly keeps a reader open until a time, and resumes at each new leader. Open is the leader
+// that has the reader now, or nil.
+func (c *client) readSlowly(until moment, open *leader) {
+	model, at := c.w.checker.jobs[c.id], c.w.leader()
+	if c.w.now >= until {
+		model.reading = false
+		if at != nil && at.leader == open {
+			at.step(ledger.ReaderClosed{Job: c.id})
+		}
+		return
+	}
+	if at != nil && at.leader != open {
+		open = at.leader
+		open.dispatcher.Step(ledger.ReaderOpened{Job: c.id})
+		at.promise(func() { model.reading = c.w.now < until })
+	}
+	c.w.after(5*time.Second, func() { c.readSlowly(until, open) })
 }

@@ -1,0 +1,86 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// A submission's key outlives its job, so that a repeated submission doesn't run the job again.
+
+// keysEvery is the shortest interval between searches for expired keys.
+const keysEvery = time.Minute
+
+// expireKeys drops the expired keys, and returns when to look again.
+func (l *Ledger) expireKeys() (next plan.Time) {
+	var expired []*state.Key
+	next = plan.Never
+	for _, k := range l.state.Keys {
+		if due := l.keyExpires(k); due <= l.now {
+			expired = append(expired, k)
+		} else {
+			next = min(next, max(due, l.now.Add(keysEvery)))
+		}
+	}
+	l.dropKeys(expired)
+	return next
+}
+
+func (l *Ledger) keyExpires(k *state.Key) plan.Time {
+	switch {
+	case k.Gone == 0:
+		return plan.Never
+	case k.Temporary:
+		return k.Gone.Add(l.cfg.KeepTemporaryKey)
+	}
+	return k.Gone.Add(l.cfg.KeepKey)
+}
+
+// pruneKeys drops keys of forgotten jobs when there are more than MaxKeys. Temporary keys go first.
+// Then the user with the most keys loses the oldest, so that one user can't push out another's.
+func (l *Ledger) pruneKeys() {
+	if len(l.state.Keys)-len(l.state.Jobs) <= l.cfg.MaxKeys { // a kept job has at most one key
+		return
+	}
+	type ranked struct {
+		key   *state.Key
+		newer int // the user's keys of the same kind that are newer
+	}
+	var temporary, chosen []ranked
+	temporaryOf, chosenOf := map[string]int{}, map[string]int{}
+	for _, k := range slices.Backward(l.state.Keys) {
+		switch {
+		case k.Gone == 0:
+		case k.Temporary:
+			temporary = append(temporary, ranked{k, temporaryOf[k.User]})
+			temporaryOf[k.User]++
+		default:
+			chosen = append(chosen, ranked{k, chosenOf[k.User]})
+			chosenOf[k.User]++
+		}
+	}
+	staysLonger := func(a, b ranked) int { return cmp.Or(cmp.Compare(a.newer, b.newer), cmp.Compare(b.key.Job, a.key.Job)) }
+	slices.SortFunc(chosen, staysLonger)
+	slices.SortFunc(temporary, staysLonger)
+	var excess []*state.Key
+	for _, r := range append(chosen, temporary...)[l.cfg.MaxKeys-l.cfg.MaxKeys/pruneDivisor:] {
+		excess = append(excess, r.key)
+	}
+	l.dropKeys(excess)
+}
+
+func (l *Ledger) dropKeys(keys []*state.Key) {
+	if len(keys) == 0 {
+		return
+	}
+	dropped := &facts.KeysDropped{}
+	for _, k := range keys {
+		dropped.Jobs = append(dropped.Jobs, uint64(k.Job))
+	}
+	slices.Sort(dropped.Jobs)
+	l.record(dropped)
+}

@@ -1,0 +1,60 @@
+package ledger
+
+import (
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// A job doesn't expire under a reader of its result, dead letters or logs. The leader counts the
+// open readers. The log says only whether a job has any, so that the next leader keeps the job
+// until they have resumed.
+
+func (l *Ledger) readerOpened(e ReaderOpened) {
+	if l.state.Job(e.Job) == nil {
+		return
+	}
+	if l.readers[e.Job]++; l.readers[e.Job] == 1 {
+		l.setReading(e.Job, true)
+	}
+}
+
+func (l *Ledger) readerClosed(e ReaderClosed) {
+	if l.readers[e.Job] == 0 { // the job is forgotten
+		return
+	}
+	if l.readers[e.Job]--; l.readers[e.Job] == 0 {
+		delete(l.readers, e.Job)
+		l.setReading(e.Job, false)
+	}
+}
+
+// closeOldReaders records that the previous leader's readers ended with its term.
+func (l *Ledger) closeOldReaders() {
+	for _, j := range l.state.Jobs {
+		if j.Reading {
+			l.setReading(j.ID, false)
+		}
+	}
+}
+
+func (l *Ledger) setReading(id plan.JobID, reading bool) {
+	l.record(&facts.ReadingSet{Job: uint64(id), Reading: reading, At: int64(l.now)})
+}
+
+// expires returns when an ended job is forgotten, unless it is read again. While the job has a
+// reader, that time moves ahead with the clock.
+func (l *Ledger) expires(j *state.Job) plan.Time {
+	keep := l.cfg.KeepFor
+	if own := j.Settings.KeepFor.AsDuration(); own > 0 {
+		keep = own
+	}
+	due, lastRead := j.Ended.Add(keep), j.LastRead
+	switch {
+	case j.Reading:
+		lastRead = l.now
+	case lastRead == 0:
+		return due
+	}
+	return min(max(due, lastRead.Add(l.cfg.KeepAfterRead)), due.Add(l.cfg.MaxReadDelay))
+}

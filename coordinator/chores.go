@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/connlimit"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 )
@@ -24,6 +25,8 @@ const (
 	probeWithin = 5 * time.Second
 	// firstRetry is the pause before a chore is retried. It doubles up to lastRetry.
 	firstRetry, lastRetry = 100 * time.Millisecond, 30 * time.Second
+	// abandonAfter is how long a chore that may be abandoned is retried.
+	abandonAfter = 10 * time.Minute
 )
 
 // probes is the prefix of store probes.
@@ -47,12 +50,13 @@ func (c *Coordinator) createProbe(ctx context.Context) {
 	c.probe = name
 }
 
-// chores are the leader's background operations in the store. Each is retried until it succeeds
-// or the term ends.
+// chores are the leader's background operations in the store. A chore that fails returns to the
+// end of its lane after a pause, so that it doesn't hold up the others.
 type chores struct {
-	l      *leader
-	store  store.Store
-	packed int // the number of packs so far; belongs to the owner
+	l        *leader
+	store    store.Store
+	packed   int // the number of packs so far; belongs to the owner
+	warnings connlimit.LogLimit
 
 	mu        sync.Mutex
 	packs     lane
@@ -63,19 +67,28 @@ type chores struct {
 // lane is a queue of chores with its own goroutines.
 type lane struct {
 	waiting []chore
+	pausing int // failed chores that will return to waiting
 	running int
 }
 
-type chore func(context.Context) error
+// chore is an operation that is retried until it succeeds or the term ends.
+type chore struct {
+	do func(context.Context) error
+	// abandon, if set, ends the retries after abandonAfter. It gets the last error.
+	abandon func(error)
+
+	failing time.Time     // when it first failed
+	pause   time.Duration // before the last retry
+}
 
 func newChores(l *leader) *chores {
 	return &chores{l: l, store: l.c.config.Store, cleanups: map[plan.JobID]*jobCleanup{}}
 }
 
-func (c *chores) add(in *lane, do chore) {
+func (c *chores) add(in *lane, k chore) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	in.waiting = append(in.waiting, do)
+	in.waiting = append(in.waiting, k)
 	if in.running < choresAtOnce && c.l.c.work.run(func() { c.work(in) }) {
 		in.running++
 	}
@@ -90,39 +103,51 @@ func (c *chores) work(in *lane) {
 			c.mu.Unlock()
 			return
 		}
-		do := in.waiting[0]
-		in.waiting[0] = nil
+		k := in.waiting[0]
+		in.waiting[0] = chore{}
 		in.waiting = in.waiting[1:]
 		c.mu.Unlock()
-		c.retry(do)
+		if err := k.do(c.l.ctx); err != nil && c.l.ctx.Err() == nil {
+			c.retry(in, k, err)
+		}
 	}
 }
 
-// retry runs a chore until it succeeds.
-func (c *chores) retry(do chore) {
-	for pause := firstRetry; ; pause = min(2*pause, lastRetry) {
-		err := do(c.l.ctx)
-		if err == nil || c.l.ctx.Err() != nil {
-			return
-		}
-		c.l.logger.Warn("a store operation failed; retrying", "error", err, "in", pause)
-		select {
-		case <-time.After(pause):
-		case <-c.l.ctx.Done():
-			return
-		}
+// retry queues a failed chore again after a pause, or abandons it.
+func (c *chores) retry(in *lane, k chore, err error) {
+	if k.failing.IsZero() {
+		k.failing = time.Now()
 	}
+	if k.abandon != nil && time.Since(k.failing) >= abandonAfter {
+		k.abandon(err)
+		return
+	}
+	k.pause = min(max(2*k.pause, firstRetry), lastRetry)
+	if more, ok := c.warnings.Allow("retry", time.Now()); ok {
+		c.l.logger.Warn("a store operation failed; retrying", "error", err, "in", k.pause, "more", more)
+	}
+	c.countPausing(in, 1)
+	time.AfterFunc(k.pause, func() {
+		c.add(in, k)
+		c.countPausing(in, -1)
+	})
+}
+
+func (c *chores) countPausing(in *lane, n int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	in.pausing += n
 }
 
 // pack moves small outputs from the ledger into an object with a unique name.
 func (c *chores) pack(e ledger.Pack) {
 	c.packed++
 	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(e.Range.Proto(), c.l.fence.Proto()), e.Range.From, e.Range.To, c.packed)
-	c.add(&c.packs, func(ctx context.Context) error {
+	c.add(&c.packs, chore{do: func(ctx context.Context) error {
 		err := c.store.Create(ctx, object, bytes.NewReader(e.Data))
 		if err != nil && !errors.Is(err, store.ErrExists) {
 			return err
 		}
 		return c.l.post(ctx, func() { c.l.step(ledger.OutputPacked{Range: e.Range, Object: object, Data: e.Data}) })
-	})
+	}})
 }

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -34,7 +35,8 @@ import (
 // A creator may delete an object that the ledger never accepted: a worker deletes a rejected
 // output, and UploadFile replaces an upload with the wrong content.
 
-// maxDeletions limits the queue of deletions. The excess is left to the next leader's sweep.
+// maxDeletions limits the queue of deletions. The excess is left to the next leader's sweep, and so
+// is a deletion that keeps failing.
 const maxDeletions = 100_000
 
 // deletion names objects to delete.
@@ -72,26 +74,36 @@ func (c *chores) cleanUp(order ledger.Order) {
 // remove deletes objects in the background. It is called by the owner.
 func (c *chores) remove(d deletion) {
 	c.mu.Lock()
-	full := len(c.deletions.waiting) >= maxDeletions
+	full := len(c.deletions.waiting)+c.deletions.pausing >= maxDeletions
 	c.mu.Unlock()
 	if full {
 		return
 	}
 	c.countDeletions(d.job, 1)
-	c.add(&c.deletions, func(ctx context.Context) error {
-		for _, object := range d.objects {
-			if err := c.store.Delete(ctx, object); err != nil {
-				return err
+	c.add(&c.deletions, chore{
+		do: func(ctx context.Context) error {
+			err := d.carryOut(ctx, c.store)
+			if err == nil {
+				c.countDeletions(d.job, -1)
 			}
-		}
-		if d.prefix != "" {
-			if err := store.DeleteAll(ctx, c.store, d.prefix); err != nil {
-				return err
-			}
-		}
-		c.countDeletions(d.job, -1)
-		return nil
+			return err
+		},
+		abandon: func(err error) {
+			c.l.logger.Error("objects can't be deleted, and stay in the store until the next leader tries again; check the store's permissions", "error", err)
+			c.countDeletions(d.job, -1)
+		},
 	})
+}
+
+// carryOut deletes as many of the objects as it can, and returns the first error.
+func (d deletion) carryOut(ctx context.Context, s store.Store) (err error) {
+	for _, object := range d.objects {
+		err = cmp.Or(err, s.Delete(ctx, object))
+	}
+	if d.prefix != "" {
+		err = cmp.Or(err, store.DeleteAll(ctx, s, d.prefix))
+	}
+	return err
 }
 
 func (c *chores) countDeletions(id plan.JobID, n int) {
@@ -120,7 +132,7 @@ func (c *chores) deleting(id plan.JobID) <-chan struct{} {
 
 // sweep calls review for every job that has objects in the store.
 func (c *chores) sweep() {
-	c.add(&c.deletions, func(ctx context.Context) error {
+	c.add(&c.deletions, chore{do: func(ctx context.Context) error {
 		for after := output.Root; ; {
 			id, err := c.jobAfter(ctx, after)
 			if err != nil || id == 0 {
@@ -131,7 +143,7 @@ func (c *chores) sweep() {
 				return err
 			}
 		}
-	})
+	}})
 }
 
 // jobAfter returns the job of the first object after a name, or 0 if there is none.

@@ -71,7 +71,7 @@ func (l *leaderConn) failOver(address string, err error) {
 	if e.Code != NotLeader && e.Code != Unavailable {
 		return
 	}
-	if e.Code == NotLeader { // a standby takes over if the leader is gone
+	if e.Code == NotLeader || e.Leader != "" { // the cluster has another coordinator, so waiting may help
 		l.answered.Store(true)
 	}
 	l.mu.Lock()

@@ -5,18 +5,12 @@ import (
 	"errors"
 	"sync"
 
-	healthpb "google.golang.org/grpc/health/grpc_health_v1"
-
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/identity"
 )
-
-// leadership is the service name for health checks that only the leader reports as serving.
-var leadership = pb.JobService_ServiceDesc.ServiceName
 
 // routing says where calls go.
 type routing struct {
@@ -27,18 +21,9 @@ type routing struct {
 
 // route sends calls to a leader, or rejects them. With neither, calls wait.
 func (c *Coordinator) route(l *leader, reject error) {
-	c.setHealth(l != nil)
+	c.setHealth(leadership, l != nil)
 	before := c.routing.Swap(&routing{l, reject, make(chan struct{})})
 	close(before.replaced)
-}
-
-// setHealth reports to health checks whether this coordinator is a working leader.
-func (c *Coordinator) setHealth(leads bool) {
-	status := healthpb.HealthCheckResponse_NOT_SERVING
-	if leads {
-		status = healthpb.HealthCheckResponse_SERVING
-	}
-	c.health.SetServingStatus(leadership, status)
 }
 
 // leading returns the leader, or the error for calls if this coordinator doesn't lead. It waits
@@ -183,7 +168,9 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 		return none, clientError(context.Cause(up))
 	}
 	replied := make(chan struct{})
-	err := send(ctx, func() {
+	queueing, stop := during(ctx, up)
+	defer stop()
+	err := send(queueing, func() {
 		if up.Err() == nil {
 			value, refusal = f()
 			schedule(func() { close(replied) })
@@ -197,13 +184,20 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 		return value, refusal
 	case <-up.Done():
 		why := *api.AsError(context.Cause(up))
-		if !errors.Is(context.Cause(up), context.Cause(l.ctx)) { // the store failed, and f's facts may still become durable
+		if !errors.Is(context.Cause(up), context.Cause(l.ctx)) { // the term goes on, and f's facts may still become durable
 			why.Message += "; the request may still take effect, so check before you repeat it"
 		}
 		return none, &why
 	case <-ctx.Done():
 		return none, clientError(context.Cause(ctx))
 	}
+}
+
+// during returns a context that also ends with a period, and then has the period's cause.
+func during(ctx, period context.Context) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	detach := context.AfterFunc(period, func() { cancel(context.Cause(period)) })
+	return ctx, func() { detach(); cancel(nil) }
 }
 
 // clientError converts an error into the type that crosses processes.
@@ -246,9 +240,8 @@ func (l *leader) host(stream, period context.Context, parts ...func(ctx context.
 	if period.Err() != nil {
 		return clientError(context.Cause(period))
 	}
-	ctx, cancel := context.WithCancelCause(stream)
-	defer cancel(nil)
-	defer context.AfterFunc(period, func() { cancel(context.Cause(period)) })()
+	ctx, stop := during(stream, period)
+	defer stop()
 	ended := make(chan error, len(parts))
 	for _, part := range parts {
 		if !l.c.work.run(func() { ended <- part(ctx) }) {

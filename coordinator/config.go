@@ -13,6 +13,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/store"
 )
@@ -20,7 +22,8 @@ import (
 // Config holds a coordinator's settings. A zero field takes the default that its comment names.
 type Config struct {
 	// Logger gets a line for each state change of a job or a session, and a debug line for each
-	// lease. Nil logs nothing.
+	// lease. Nil logs nothing. A logger that blocks stops the coordinator, so a process uses
+	// a telemetry.LogQueue.
 	Logger *slog.Logger
 	// Version is the program's version, or empty if it is unknown.
 	Version string
@@ -44,9 +47,12 @@ type Config struct {
 	Address string
 	// Peers are the options for dialling another coordinator.
 	Peers []grpc.DialOption
-	// Leads is called with the term when this coordinator becomes the leader, and with 0 when it
-	// stops leading. It must not block.
-	Leads func(term uint64)
+	// Leads is called with the term and the log's name when this coordinator becomes the leader, and
+	// with zeros when it stops leading. It must not block.
+	Leads func(term uint64, log gossip.LogName)
+	// Members returns the members that gossip knows now. A hung leader, which can't take in
+	// Observe's news, finds its successor there.
+	Members func() []gossip.Member
 
 	// Leave stops the process after an operator has drained this coordinator. It must not block.
 	Leave func()
@@ -105,6 +111,9 @@ type Config struct {
 	// SessionQueue is how many orders may wait for a slow worker before it is disconnected:
 	// 100,000.
 	SessionQueue int
+
+	// wallTime returns the wall clock's part of a clock reading. Tests replace it to set the clock.
+	wallTime func(time.Time) plan.Time
 }
 
 // Bounds of the settings.
@@ -131,7 +140,13 @@ func (c Config) withDefaults() Config {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	if c.Leads == nil {
-		c.Leads = func(uint64) {}
+		c.Leads = func(uint64, gossip.LogName) {}
+	}
+	if c.Members == nil {
+		c.Members = func() []gossip.Member { return nil }
+	}
+	if c.wallTime == nil {
+		c.wallTime = func(t time.Time) plan.Time { return plan.Time(t.UnixNano()) }
 	}
 	if c.Bans == nil {
 		c.Bans = &identity.Bans{}

@@ -25,6 +25,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/flight"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/store/filelist"
 	"github.com/millrace/millrace/internal/store/overflow"
 	"github.com/millrace/millrace/internal/store/remote"
@@ -37,6 +38,7 @@ var errStopped = api.Errorf(api.Unavailable, "the coordinator is stopping; try a
 type Coordinator struct {
 	config      Config
 	health      *health.Server
+	watchdog    watchdog
 	routing     atomic.Pointer[routing]
 	owner       *owner // used only by Run's goroutine
 	inbox       chan inboxItem
@@ -46,6 +48,9 @@ type Coordinator struct {
 	results     *admission.Budget // memory for results in transit
 	queuedCalls *admission.Budget // calls that wait for the owner
 	claimed     atomic.Int64      // bytes of submissions that are not yet in the log
+
+	started     time.Time
+	startedWall plan.Time // the wall clock's time at started
 
 	lists     *filelist.Reader
 	overflows *overflow.Reader
@@ -63,6 +68,7 @@ func New(config Config) (*Coordinator, error) {
 	c := &Coordinator{
 		config:      config,
 		health:      health.NewServer(),
+		watchdog:    watchdog{pulse: make(chan struct{}, 1)},
 		inbox:       make(chan inboxItem, inboxItems),
 		ended:       make(chan struct{}),
 		probes:      make(chan struct{}, maxProbes),
@@ -73,9 +79,11 @@ func New(config Config) (*Coordinator, error) {
 		results:     admission.NewBudget(config.MaxMemory/memoryShares, admission.NoMemory),
 		queuedCalls: admission.NewBudget(maxQueuedCalls, "too many calls wait for the coordinator"),
 	}
+	c.started = time.Now()
+	c.startedWall = config.wallTime(c.started)
 	c.owner = newOwner(c)
 	c.routing.Store(&routing{replaced: make(chan struct{})})
-	c.health.SetServingStatus(leadership, healthpb.HealthCheckResponse_NOT_SERVING)
+	c.setHealth(leadership, false)
 	return c, nil
 }
 
@@ -88,7 +96,12 @@ func (c *Coordinator) Limits() (memory int64, workers int) {
 // get UNAVAILABLE. Call it once. Earlier calls wait for it, and later calls fail.
 func (c *Coordinator) Run(ctx context.Context) error {
 	c.createProbe(ctx)
+	watching, stopWatching := context.WithCancel(ctx)
+	if c.config.Lasting && !c.config.LoneWorker { // otherwise no standby can exist
+		c.work.run(func() { c.watchOwner(watching) })
+	}
 	err := c.owner.run(ctx)
+	stopWatching()
 	close(c.ended)
 	c.health.Shutdown()
 	c.route(nil, errStopped)

@@ -6,6 +6,7 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -45,7 +46,8 @@ func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 		defer client.Close()
 		job, err := client.Submit(first.ctx, spec(), "")
 		first.must(err)
-		second := newWorld(t, net, lasting(s, two))
+		var next atomic.Pointer[gossip.Member]
+		second := newWorld(t, net, announce(lasting(s, two), &next))
 		defer second.close()
 		var waiting sync.WaitGroup
 		defer waiting.Wait()
@@ -85,7 +87,7 @@ func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 		first.wantError("a call", err, api.Unavailable)
 		first.wantError("the upload", upload.RecvMsg(&pb.UploadFileResponse{}), api.Unavailable)
 		advance(5 * time.Second)
-		first.c.Observe(peerAt(two, 2, gossip.Alive))
+		first.c.Observe(*next.Load())
 		f := second.attach("w1", 1)
 		f.credit(2)
 		f.plan(planOf(1))
@@ -99,10 +101,11 @@ func TestAnIdleLeaderLearnsThatItIsDeposed(t *testing.T) {
 		first := newWorld(t, &network{}, lasting(s, one))
 		defer first.close()
 		first.submit("")
-		second := newWorld(t, &network{}, lasting(s, two)) // it can't reach the first
+		var next atomic.Pointer[gossip.Member]
+		second := newWorld(t, &network{}, announce(lasting(s, two), &next)) // it can't reach the first
 		defer second.close()
 		advance(5 * time.Second)
-		first.c.Observe(peerAt(two, 2, gossip.Alive))
+		first.c.Observe(*next.Load())
 		synctest.Wait()
 		if first.c.routing.Load().leader != nil {
 			t.Error("the first coordinator still leads")

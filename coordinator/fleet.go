@@ -42,11 +42,25 @@ func (o *owner) observe(m gossip.Member) {
 	}
 }
 
-// gossiped gives the ledger gossip's opinion of a worker.
+// gossiped gives the ledger gossip's opinion of a worker, and warns of a coordinator with another
+// store.
 func (l *leader) gossiped(m gossip.Member) {
+	if l.leadsAnotherLog(m) {
+		l.dispatcher.Promise(func() {
+			l.logger.Warn("another coordinator of this cluster uses a different store: jobs and workers are split between the two; "+
+				"stop one of them, or give both the same --store", "name", m.Name, "addresses", m.Addresses)
+		})
+	}
 	if m.Role == gossip.Worker {
 		l.step(ledger.Gossiped{Worker: plan.WorkerID(m.Name), Incarnation: m.Incarnation, Opinion: opinions[m.Opinion]})
 	}
+}
+
+// leadsAnotherLog reports whether a member is the leader of a different store. A copy of the store has
+// the same name, and shows by a term that should have deposed this leader. So the answer holds only
+// once the log has confirmed this leader.
+func (l *leader) leadsAnotherLog(m gossip.Member) bool {
+	return isLiveCoordinator(m) && m.Term > 0 && (m.Log != l.logName || m.Term >= uint64(l.fence.Term))
 }
 
 // opinions maps gossip's opinions to the ledger's.
@@ -149,7 +163,7 @@ func shown(value protoreflect.Enum) string { return cmp.Or(api.ShortName(value),
 
 // worker returns the view of a worker for clients.
 func (l *leader) worker(v why.Worker) *pb.Worker {
-	m := wire.Worker(v)
+	m := wire.Worker(v, l.ledger.State().Skew)
 	if k := l.fleet[v.Worker.Worker]; k != nil {
 		m.Version, m.DataRoots = k.intro.version, k.intro.roots
 		m.Reason = k.withDisk(m.Reason, l.now)
@@ -169,12 +183,12 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 func (l *leader) elsewhere() string {
 	var where []string
 	for _, name := range slices.Sorted(maps.Keys(l.members)) {
-		if m := l.members[name]; m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && m.Term > 0 {
+		if m := l.members[name]; l.leadsAnotherLog(m) {
 			where = append(where, m.Addresses...)
 		}
 	}
 	if len(where) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("it may be attached to the coordinator at %s, which is in this fleet but uses a different store: stop one of the two", strings.Join(where, ", "))
+	return fmt.Sprintf("it may be attached to the coordinator at %s, which is in this cluster but uses a different store: stop one of the two", strings.Join(where, ", "))
 }

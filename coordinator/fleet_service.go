@@ -2,7 +2,6 @@ package coordinator
 
 import (
 	"context"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -14,7 +13,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
-	"github.com/millrace/millrace/internal/gossip"
 )
 
 // Limits and defaults of operators' requests.
@@ -87,30 +85,6 @@ func drainTime(d *durationpb.Duration) (time.Duration, error) {
 		return 0, api.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", api.FormatDuration(d.AsDuration()), api.FormatDuration(maxDrain))
 	}
 	return d.AsDuration(), nil
-}
-
-// DrainCoordinator ends this coordinator's process, if another one can take over.
-func (s *fleetService) DrainCoordinator(ctx context.Context, _ *pb.DrainCoordinatorRequest) (*pb.DrainCoordinatorResponse, error) {
-	next, err := askLeader(ctx, s.c, func(l *leader) (string, error) { return l.standby(), nil })
-	if err != nil {
-		return nil, err
-	}
-	if next == "" {
-		return nil, api.Errorf(api.Conflict, "no other coordinator can take over: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts")
-	}
-	s.c.config.Logger.Info("this coordinator is drained", "next", next)
-	s.c.config.Leave() // the server lets running calls finish, so the client still gets the answer
-	return &pb.DrainCoordinatorResponse{Ends: s.c.config.Address, Next: next}, nil
-}
-
-// standby returns the address of another live coordinator, or "" if there is none.
-func (l *leader) standby() string {
-	for _, name := range slices.Sorted(maps.Keys(l.members)) {
-		if m := l.members[name]; m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && len(m.Addresses) > 0 && !slices.Contains(m.Addresses, l.c.config.Address) {
-			return m.Addresses[0]
-		}
-	}
-	return ""
 }
 
 // CordonWorkers gives workers no new leases.

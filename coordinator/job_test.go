@@ -325,3 +325,17 @@ func TestAStreamOnAFleetNeedsASink(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAMadeUpKeyIsTemporary(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		w.submit("")
+		w.submit("chosen")
+		got, err := inspect(w.ctx, w.c, func(o *owner) [2]bool {
+			keys := o.leader.ledger.State().Keys
+			return [2]bool{keys[0].Temporary, keys[1].Temporary}
+		})
+		if err != nil || got != [2]bool{true, false} {
+			t.Errorf("got %v, %v, want only the first key temporary", got, err)
+		}
+	})
+}

@@ -32,10 +32,11 @@ type leader struct {
 	jobOwners sync.Map // the ownership of each plan.JobID
 	chores    *chores
 	fence     plan.Fence // the log and the term, without a lease
+	logName   gossip.LogName
 	uptime    atomic.Pointer[uptime]
 
 	ledger *ledger.Ledger
-	now    plan.Time
+	now    plan.Time // the ledger's time
 	ticked time.Time // the clock reading behind now
 	timer  *time.Timer
 	wake   plan.Time // when the timer fires
@@ -56,7 +57,7 @@ type leader struct {
 
 func newLeader(o *owner, n consensus.Leading) *leader {
 	l := &leader{
-		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log),
+		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log), logName: n.Log,
 		sessions: make(map[plan.WorkerID]*session),
 		jobs:     make(map[plan.JobID]*job),
 		fleet:    workerTable{},
@@ -73,28 +74,36 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 	l.fence = plan.Fence{Log: plan.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: plan.Term(n.Term)}
 	l.chores = newChores(l)
 	l.uptime.Store(newUptime(l.ctx))
-	l.tick()
 	durable := o.replica.State.Facts
-	l.ledger = ledger.New(o.c.config.ledger(), o.replica.State, l.fence.Log, l.fence.Term, l.now)
+	l.ledger = ledger.New(o.c.config.ledger(), o.replica.State, l.fence.Log, l.fence.Term, o.c.cautiousWallTime())
 	var lasting dispatch.Log
 	if o.log != nil {
 		lasting = o.log
 	}
 	l.dispatcher = dispatch.New(l.ledger, durable, lasting, l)
-	l.now = l.ledger.Now()
+	l.now, l.ticked = l.ledger.Now(), time.Now()
+	l.tick()
 	l.step(ledger.Ticked{})
 	l.chores.sweep()
 	return l
 }
 
-// tick reads the clock, once for each round of calls. If the clock is set back, l.now still
-// advances by the elapsed time.
+// tick advances the ledger's time by the time that has passed, once for each round of calls. A wall
+// clock that was set changes only the times that users see.
 func (l *leader) tick() {
 	now := time.Now()
-	if !l.ticked.IsZero() {
-		l.now = l.now.Add(now.Sub(l.ticked))
+	l.now, l.ticked = l.now.Add(now.Sub(l.ticked)), now
+	if wall := l.c.config.wallTime(now); l.ledger.WallClockMoved(l.now, wall) {
+		l.step(ledger.ClockRead{Wall: wall})
+		l.logger.Warn("the clock was set, or differs from the previous leader's: keep times and deadlines count only the time that has passed",
+			"skew", l.ledger.State().Skew.Round(time.Second))
 	}
-	l.now, l.ticked = max(l.now, plan.Time(now.UnixNano())), now
+}
+
+// cautiousWallTime returns the wall clock's time, without any jump ahead since the process began.
+func (c *Coordinator) cautiousWallTime() plan.Time {
+	now := time.Now()
+	return min(c.config.wallTime(now), c.startedWall.Add(now.Sub(c.started)))
 }
 
 // step is the only way into the ledger. An order must not call it.

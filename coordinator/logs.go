@@ -52,7 +52,10 @@ func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, fol
 			err = context.Cause(ctx)
 		}
 	}
-	return err
+	return l.orChanged(ctx, err, func() error { // a removal deletes pages, which then are not even listed
+		_, err := l.find(id)
+		return err
+	})
 }
 
 // passLogs sends the pages that were not sent yet.
@@ -79,7 +82,7 @@ func (l *leader) passLogs(ctx context.Context, id plan.JobID, passed map[string]
 func (l *leader) logPage(ctx context.Context, name string) (*pb.LogPage, error) {
 	b, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPage)
 	if errors.Is(err, store.ErrMissing) {
-		return &pb.LogPage{}, nil // the job is being forgotten
+		return &pb.LogPage{}, nil // the job was removed, and readLogs reports that
 	}
 	if err != nil {
 		return nil, unread(err)

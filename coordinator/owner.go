@@ -77,9 +77,11 @@ func (o *owner) run(ctx context.Context) error {
 			if err := o.follow(); err != nil {
 				return err
 			}
+		case <-o.c.watchdog.pulse:
 		case <-ctx.Done():
 			return o.finish(news)
 		}
+		o.renewHealth()
 		if o.leader != nil {
 			o.leader.settle()
 		}
@@ -127,6 +129,7 @@ func (o *owner) serve(k inboxItem) {
 		if k.caller != "" {
 			o.c.queuedCalls.Give(k.caller, 1)
 		}
+		o.renewHealth()
 		if served == callsAtOnce {
 			return
 		}
@@ -187,6 +190,15 @@ func (o *owner) handleNews(n consensus.News) error {
 	return nil
 }
 
+// position returns the log's name and the last entry that this coordinator has read or written. Both
+// are zero before the first entry.
+func (o *owner) position() (consensus.Name, consensus.Number) {
+	if o.log == nil {
+		return consensus.Name{}, 0
+	}
+	return o.log.Position()
+}
+
 // errDeposed is the error for calls when another coordinator takes over.
 var errDeposed = api.Errorf(api.Unavailable, "another coordinator has taken over; ask again")
 
@@ -200,7 +212,7 @@ func (o *owner) lead(n consensus.Leading) {
 	}
 	o.logger.Info("this coordinator leads", "term", uint64(n.Term), "log", n.Log.String())
 	o.c.route(o.leader, nil)
-	o.c.config.Leads(uint64(n.Term))
+	o.c.config.Leads(uint64(n.Term), n.Log)
 }
 
 // resign ends the term, and its calls and sessions with an error. The replica continues from the
@@ -214,5 +226,5 @@ func (o *owner) resign(why error) {
 	o.leader.endTraces()
 	o.leader = nil
 	o.c.route(nil, nil)
-	o.c.config.Leads(0)
+	o.c.config.Leads(0, gossip.LogName{})
 }

@@ -118,8 +118,9 @@ func (r *reading) run(ctx context.Context, sub *subscriber) error {
 	return err
 }
 
-// orChanged replaces a read error by its cause, if check finds one: a restart, a retry or a removal
-// deletes objects that a reader has yet to open. The owner calls check.
+// orChanged returns the error that check finds, or else the read's own. A restart, a retry or a
+// removal deletes objects that a reader has yet to open, and is the better explanation. The owner
+// calls check.
 func (l *leader) orChanged(ctx context.Context, err error, check func() error) error {
 	cause, _ := askAgain(ctx, l, func() (error, error) { return check(), nil })
 	return cmp.Or(cause, err)
@@ -231,9 +232,16 @@ func (r *reading) pass(ctx context.Context, f found) error {
 	}
 	if f.last && f.once {
 		l, all := r.l, ledger.ResultConsumed{Job: r.id, To: r.at}
-		time.AfterFunc(resumeWithin, func() { l.later(func() { l.step(all) }) })
+		time.AfterFunc(resumeWithin, func() { l.later(func() { l.consumeRest(all) }) })
 	}
 	return nil
+}
+
+// consumeRest deletes the end of a read-once result, unless its reader has resumed meanwhile.
+func (l *leader) consumeRest(all ledger.ResultConsumed) {
+	if sj := l.ledger.State().Job(all.Job); sj != nil && !sj.Reading {
+		l.step(all)
+	}
 }
 
 // releaseDelivered counts a sent part, and releases the parts that the client must have read by

@@ -2,6 +2,8 @@ package coordinator
 
 import (
 	"context"
+	"iter"
+	"maps"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/gossip"
@@ -11,8 +13,8 @@ import (
 // keeps no client waiting: calls and streams end with UNAVAILABLE, and the clients retry.
 // Workers keep their sessions until gossip names a new leader.
 
-// uptime is a period of a term in which the store works. Its context ends with the store's error, or
-// with the term.
+// uptime is a period of a term in which the store works and the owner makes progress. Its context
+// ends with the error for calls, or with the term.
 type uptime struct {
 	ctx context.Context
 	end context.CancelCauseFunc
@@ -29,6 +31,12 @@ func (l *leader) stall(why error) {
 		return
 	}
 	l.dispatcher.Stalled = why != nil
+	l.resetUptime(why)
+}
+
+// resetUptime ends the uptime with an error, or with nil begins the next one. Any goroutine may
+// call it.
+func (l *leader) resetUptime(why error) {
 	next := newUptime(l.ctx)
 	if why != nil {
 		next.end(why)
@@ -46,7 +54,7 @@ func (o *owner) stall(why error) {
 	o.stalled = why
 	if o.leader != nil {
 		o.leader.stall(why)
-		o.c.setHealth(why == nil)
+		o.c.setHealth(leadership, why == nil)
 	} else if o.standby.stop == nil {
 		o.c.route(nil, why)
 	}
@@ -54,10 +62,17 @@ func (o *owner) stall(why error) {
 
 // successor returns the address of the coordinator that, by gossip, leads a later term than
 // this one has read of. It is empty if there is none.
-func (o *owner) successor() (address string) {
-	term := uint64(max(o.standby.term, o.standby.led))
-	for _, m := range o.members {
-		if m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && m.Term > term && len(m.Addresses) > 0 {
+func (o *owner) successor() string {
+	log, _ := o.position()
+	return successor(maps.Values(o.members), log, uint64(max(o.standby.term, o.standby.led)))
+}
+
+// successor returns the address of the member that leads a log in the latest term after the given
+// one, or "". The zero name matches every log.
+func successor(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
+	for m := range members {
+		sameLog := m.Log == log || log == gossip.LogName{}
+		if isLiveCoordinator(m) && sameLog && m.Term > term {
 			address, term = m.Addresses[0], m.Term
 		}
 	}

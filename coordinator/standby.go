@@ -118,19 +118,38 @@ func (o *owner) checkLeaderGossip(m gossip.Member) {
 }
 
 // DescribeCoordinator returns this coordinator's state, whether it leads or not.
-func (s *fleetService) DescribeCoordinator(ctx context.Context, _ *pb.DescribeCoordinatorRequest) (*pb.DescribeCoordinatorResponse, error) {
+func (s *fleetService) DescribeCoordinator(ctx context.Context, r *pb.DescribeCoordinatorRequest) (*pb.DescribeCoordinatorResponse, error) {
 	caller, _ := identity.PeerOf(ctx)
 	if err := s.c.config.Bans.Check(caller); err != nil {
 		return nil, err
+	}
+	if r.GetLeader() {
+		return s.c.describeLeader(ctx)
+	}
+	if l := s.c.routing.Load().leader; l != nil && s.c.watchdog.expired.Load() {
+		c := &s.c.config
+		return &pb.DescribeCoordinatorResponse{Leads: true, Term: uint64(l.fence.Term), Reason: errHung.Message, Version: c.Version, Address: c.Address}, nil
 	}
 	state, err := inspect(ctx, s.c, (*owner).describe)
 	return state, clientError(err)
 }
 
+// describeLeader returns this coordinator's state, or the error for calls unless it is a working leader.
+func (c *Coordinator) describeLeader(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
+	l, err := c.leading(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return query(ctx, l, true, func() (*pb.DescribeCoordinatorResponse, error) { return c.owner.describe(), nil })
+}
+
 // describe says whether this coordinator leads, and if not, why it doesn't take over.
 func (o *owner) describe() *pb.DescribeCoordinatorResponse {
 	s := &o.standby
-	state := &pb.DescribeCoordinatorResponse{Leads: o.leader != nil, Term: uint64(max(s.term, s.led)), Version: o.c.config.Version}
+	state := &pb.DescribeCoordinatorResponse{Leads: o.leader != nil, Term: uint64(max(s.term, s.led)), Version: o.c.config.Version, Address: o.c.config.Address}
+	if log, entry := o.position(); entry > 0 {
+		state.Log, state.Entry = log.String(), uint64(entry)
+	}
 	switch {
 	case o.stalled != nil:
 		state.Reason = api.AsError(o.stalled).Message

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/millrace/millrace/coordinator/admission"
+	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -12,6 +13,7 @@ import (
 type subscriber struct {
 	changed chan struct{} // holds a token when the job has changed
 	ended   chan struct{} // holds a token when the job has ended
+	reads   bool          // the stream delays the job's expiry
 }
 
 // token puts a token into a channel, unless that is full.
@@ -34,29 +36,50 @@ func (s *subscriber) wait(ctx context.Context) error {
 
 // subscribe runs the parts of a client's stream about a job, as host does. The stream counts against
 // its caller's share of a budget. The owner adds the subscriber before it serves any call of a part.
+// A stream in the budget of readers delays the job's expiry.
 func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error) error {
 	caller := admission.Caller(stream)
 	if !budget.Try(caller, 1) {
 		return budget.Full()
 	}
 	defer budget.Give(caller, 1)
-	s := &subscriber{changed: make(chan struct{}, 1), ended: make(chan struct{}, 1)}
-	err := l.try(stream, func() {
-		if j, err := l.find(id); err == nil {
-			j.subscribers[s] = struct{}{}
-		}
-	})
-	if err != nil {
+	s := &subscriber{changed: make(chan struct{}, 1), ended: make(chan struct{}, 1), reads: budget == l.readers}
+	up := l.uptime.Load().ctx
+	if up.Err() != nil {
+		return clientError(context.Cause(up))
+	}
+	queueing, stop := during(stream, up)
+	defer stop()
+	if err := l.try(queueing, func() { l.addSubscriber(id, s) }); err != nil {
 		return clientError(err)
 	}
-	defer l.later(func() {
-		if j := l.jobs[id]; j != nil {
-			delete(j.subscribers, s)
-		}
-	})
+	// The client must get its error even if the inbox is full.
+	defer l.c.work.run(func() { l.later(func() { l.removeSubscriber(id, s) }) })
 	bound := make([]func(context.Context) error, len(parts))
 	for i, part := range parts {
 		bound[i] = func(ctx context.Context) error { return part(ctx, s) }
 	}
-	return l.host(stream, l.uptime.Load().ctx, bound...)
+	return l.host(stream, up, bound...)
+}
+
+func (l *leader) addSubscriber(id plan.JobID, s *subscriber) {
+	j, err := l.find(id)
+	if err != nil {
+		return // the stream's first call reports it
+	}
+	j.subscribers[s] = struct{}{}
+	if s.reads {
+		l.step(ledger.ReaderOpened{Job: id})
+	}
+}
+
+func (l *leader) removeSubscriber(id plan.JobID, s *subscriber) {
+	j := l.jobs[id]
+	if j == nil {
+		return
+	}
+	if _, added := j.subscribers[s]; added && s.reads {
+		l.step(ledger.ReaderClosed{Job: id})
+	}
+	delete(j.subscribers, s)
 }

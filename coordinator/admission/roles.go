@@ -36,7 +36,8 @@ type service struct {
 	roles []identity.Role
 }
 
-// table lists the roles for each method. Clients may also list the workers and read objects.
+// table lists the roles for each method. Clients may also list the workers and read objects, and
+// a leader asks a standby for its state before it hands over.
 func table(services ...service) map[string][]identity.Role {
 	byMethod := make(map[string][]identity.Role)
 	for _, s := range services {
@@ -49,6 +50,7 @@ func table(services ...service) map[string][]identity.Role {
 	}
 	byMethod[pb.StoreService_ReadObject_FullMethodName] = []identity.Role{identity.Client, identity.Operator, identity.Worker}
 	byMethod[pb.FleetService_ListWorkers_FullMethodName] = users
+	byMethod[pb.FleetService_DescribeCoordinator_FullMethodName] = []identity.Role{identity.Operator, identity.Coordinator}
 	byMethod[pb.IdentityService_CreateToken_FullMethodName] = []identity.Role{identity.Operator}
 	return byMethod
 }

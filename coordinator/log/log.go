@@ -186,6 +186,9 @@ func (l *Log) Promise() consensus.Number {
 	return l.machine.Promise()
 }
 
+// Position returns the log's name, and the last entry that was read or written.
+func (l *Log) Position() (consensus.Name, consensus.Number) { return l.machine.Position() }
+
 // WantsSnapshot reports whether to call Snapshot.
 func (l *Log) WantsSnapshot() bool { return l.machine.WantsSnapshot() }
 

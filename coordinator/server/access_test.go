@@ -215,3 +215,12 @@ func TestFloodBlocksNoOtherClient(t *testing.T) {
 	stop()
 	flood.Wait()
 }
+
+// A leader asks its standby how far it has read the log, with a coordinator's certificate.
+func TestACoordinatorMayDescribeAnother(t *testing.T) {
+	s, dir := startSecured(t, func(*Config) {})
+	peer := api.NewClient(dialAs(t, s, dir, map[string]identity.Role{"peer": identity.Coordinator})["peer"])
+	if _, err := peer.DescribeCoordinator(testContext(t)); err != nil {
+		t.Error(err)
+	}
+}

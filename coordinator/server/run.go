@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/internal/gossip"
 )
 
 // errStopping is the cause when Run stops its parts.
@@ -41,20 +40,7 @@ func (s *Server) Run(ctx context.Context) error {
 			return unlessStopped(err)
 		})
 	}
-	met := make(map[process]bool)
-	members := newMembers(s.self.name, func(m gossip.Member) {
-		s.coordinator.Observe(m)
-		if other := (process{m.Name, m.Incarnation}); m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && !met[other] {
-			met[other] = true
-			parts.Go(func() error {
-				err := s.raceStore(serving, m)
-				if err != nil {
-					cancel(err)
-				}
-				return err
-			})
-		}
-	})
+	members := newMembers(s.self.name, s.coordinator.Observe)
 	start("coordinator", func() error { defer close(led); return s.coordinator.Run(leading) })
 	start("server", func() error { return s.grpc.Serve(s.listener) })
 	start("gossip", func() error { return s.gossip.Run(serving) })

@@ -152,7 +152,8 @@ func (s *Server) open() error {
 	c := s.config.Coordinator
 	c.Store, c.StoreURL, c.Lasting, c.Address, c.Peers = timed{s.store, s.logTimes}, s.config.Store, true, s.addr, peers
 	c.Secured = s.config.TLS.Set()
-	c.Leads = func(term uint64) { s.gossip.Lead(term) }
+	c.Leads = func(term uint64, log gossip.LogName) { s.gossip.Lead(term, log) }
+	c.Members = func() []gossip.Member { return s.gossip.Members() }
 	c.Leave = func() { s.drained() }
 	if s.coordinator, err = coordinator.New(c); err != nil {
 		return err

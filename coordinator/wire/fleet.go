@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// Worker converts the ledger's view of a worker.
-func Worker(v why.Worker) *pb.Worker {
+// Worker converts the ledger's view of a worker. Skew is that of the ledger's state.
+func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 	return &pb.Worker{
 		Name:           string(v.Worker.Worker),
 		State:          v.State,
@@ -24,17 +24,17 @@ func Worker(v why.Worker) *pb.Worker {
 		Zone:           v.Zone,
 		Processors:     v.Processors,
 		Incarnation:    v.Incarnation,
-		Attached:       timestampOrNil(v.AttachedAt),
-		Heard:          timestampOrNil(v.Heard),
+		Attached:       timestampOrNil(v.AttachedAt, skew),
+		Heard:          timestampOrNil(v.Heard, skew),
 		Done:           v.Done,
 		Failed:         v.Failed,
 	}
 }
 
-// timestampOrNil converts a time, and returns nil for 0.
-func timestampOrNil(t plan.Time) *timestamppb.Timestamp {
+// timestampOrNil converts a time of the ledger to the wall clock, and returns nil for 0.
+func timestampOrNil(t plan.Time, skew plan.Duration) *timestamppb.Timestamp {
 	if t == 0 {
 		return nil
 	}
-	return Timestamp(t)
+	return Timestamp(t.Add(skew))
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -148,7 +149,7 @@ func spill(config *Config) error {
 // with them.
 func (c *Cluster) last(boss *coordinator.Config) {
 	boss.Lasting, boss.Address = true, "run-"+rand.Text()
-	boss.Leads = func(term uint64) {
+	boss.Leads = func(term uint64, _ gossip.LogName) {
 		if term == 0 {
 			c.end(errTaken)
 		} else {

@@ -65,8 +65,8 @@ func (c Config) check() error {
 	return errors.Join(append(errs, err)...)
 }
 
-func (c Config) member(term uint64) Member {
-	return Member{Role: c.Role, Term: term, Addresses: c.Addresses, Slots: c.Slots, Zone: c.Zone, Version: c.Version}
+func (c Config) member(term uint64, log LogName) Member {
+	return Member{Role: c.Role, Term: term, Log: log, Addresses: c.Addresses, Slots: c.Slots, Zone: c.Zone, Version: c.Version}
 }
 
 // addresses resolves Bind and Advertise. The zero Addr in bind means all addresses. Port 0 means

@@ -61,7 +61,7 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	if err := c.check(); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
-	meta, err := encodeMeta(c.member(0))
+	meta, err := encodeMeta(c.member(0, LogName{}))
 	if err != nil {
 		return nil, err
 	}
@@ -212,12 +212,12 @@ func (g *Gossip) Watch(f func(Member)) { g.table.watch(f) }
 // Addr returns this member's advertised gossip address as "host:port".
 func (g *Gossip) Addr() string { return g.own[0].String() }
 
-// Lead announces that this coordinator is the leader in a term. Term 0 announces that it
+// Lead announces that this coordinator leads a log in a term. Term 0 announces that it
 // isn't. Lead doesn't wait for other members to learn it.
-func (g *Gossip) Lead(term uint64) {
-	meta, err := encodeMeta(g.config.member(term))
+func (g *Gossip) Lead(term uint64, log LogName) {
+	meta, err := encodeMeta(g.config.member(term, log))
 	if err != nil {
-		panic("gossip: " + err.Error()) // the term has a fixed size, and Start has checked that it fits
+		panic("gossip: " + err.Error()) // both have fixed sizes, and Start has checked that they fit
 	}
 	g.meta.Store(&meta)
 	g.mu.Lock()

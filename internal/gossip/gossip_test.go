@@ -160,8 +160,9 @@ func TestLeaderIsAnnounced(t *testing.T) {
 	b := start(t, "b", join(a.Addr()))
 	b.awaitOpinion("a", Alive)
 	for _, term := range []uint64{7, 0} {
-		a.Lead(term)
-		b.await(fmt.Sprintf("a leads in term %d", term), func(m Member) bool { return m.Name == "a" && m.Opinion == Alive && m.Term == term })
+		log := LogName{byte(term)}
+		a.Lead(term, log)
+		b.await(fmt.Sprintf("a leads in term %d", term), func(m Member) bool { return m.Name == "a" && m.Opinion == Alive && m.Term == term && m.Log == log })
 	}
 }
 

@@ -40,6 +40,9 @@ func (o Opinion) String() string {
 	return fmt.Sprintf("Opinion(%d)", o)
 }
 
+// LogName is the random name of a coordinator's log. Different stores have different names.
+type LogName = [16]byte
+
 // Member is one process in the fleet. A restarted process is a new member with the same name
 // and a higher incarnation.
 type Member struct {
@@ -51,6 +54,8 @@ type Member struct {
 	Role Role
 	// Term is the term in which a coordinator is the leader, or 0 if it isn't.
 	Term uint64
+	// Log names the log that a coordinator leads. It is zero if Term is 0.
+	Log LogName
 	// Addresses are the "host:port" addresses of a coordinator's gRPC server, best first.
 	Addresses []string
 	// Gossip is the member's gossip address as "host:port".

@@ -33,7 +33,7 @@ var errMeta = errors.New("invalid member metadata")
 func encodeMeta(m Member) ([]byte, error) {
 	meta := &pb.MemberMetadata{Role: string(m.Role), Addresses: m.Addresses, Slots: uint64(m.Slots), Zone: m.Zone, Version: m.Version}
 	if m.Role == Coordinator { // fixed size, so that every later term fits
-		meta.Term = &m.Term
+		meta.Term, meta.Log = &m.Term, m.Log[:]
 	}
 	b, err := proto.MarshalOptions{}.MarshalAppend([]byte{metaFormat}, meta)
 	if err != nil {
@@ -56,6 +56,7 @@ func decodeMeta(b []byte, m *Member) error {
 		return errMeta
 	}
 	m.Role, m.Addresses, m.Slots, m.Zone, m.Version, m.Term = Role(meta.Role), meta.Addresses, int(meta.Slots), meta.Zone, meta.Version, meta.GetTerm()
+	copy(m.Log[:], meta.Log)
 	return nil
 }
 

@@ -50,7 +50,7 @@ func (t *table) update(now map[string]Member, log *slog.Logger) (someEnded bool)
 func (m Member) ended() bool { return m.Opinion == Dead || m.Opinion == Left }
 
 func same(a, b Member) bool {
-	return a.Opinion == b.Opinion && a.Gossip == b.Gossip && a.Role == b.Role && a.Term == b.Term && a.Slots == b.Slots &&
+	return a.Opinion == b.Opinion && a.Gossip == b.Gossip && a.Role == b.Role && a.Term == b.Term && a.Log == b.Log && a.Slots == b.Slots &&
 		a.Zone == b.Zone && a.Version == b.Version && slices.Equal(a.Addresses, b.Addresses)
 }
 

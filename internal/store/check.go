@@ -6,22 +6,21 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 )
 
-// ErrUnfit means that Check or Race saw the storage violate a guarantee of Store. Don't retry:
-// a second run could pass by luck. Their other errors may be transient.
+// ErrUnfit means that Check saw the storage violate a guarantee of Store. Don't retry:
+// a second run could pass by luck. Its other errors may be transient.
 var ErrUnfit = errors.New("this storage is unsuitable as a store")
 
 const (
-	checkFolder = "check" // the folder for the objects of Check and Race
+	checkFolder = "check" // the folder for the objects of Check
 	staleAfter  = 24 * time.Hour
 )
 
-// Check tests the guarantees of Store, as far as one process can. Race tests atomic creation
-// across processes. Check takes about 500 requests and deletes its objects.
+// Check tests the guarantees of Store, as far as one process can. It takes about 500 requests,
+// and deletes its objects.
 func Check(ctx context.Context, s Store) error {
 	t := trial{Under(s, checkFolder+"/"+rand.Text())}
 	for _, step := range []func() error{
@@ -67,14 +66,37 @@ func (t trial) createAgain(ctx context.Context) error {
 	return t.expectContent(ctx, "one", "first")
 }
 
-// createConcurrently runs both sides of Race in this process. That catches most stores whose
-// Create checks for the name and then writes, in two steps.
+// contestedObjects is enough to catch nearly every store whose Create checks for the name and then
+// writes, in two steps.
+const contestedObjects = 128
+
+// createConcurrently creates many objects, each twice at the same time.
 func (t trial) createConcurrently(ctx context.Context) error {
-	group, ctx := errgroup.WithContext(ctx)
-	for range 2 {
-		group.Go(func() error { return race(ctx, Under(t, "race")) })
+	results := make([][2]error, contestedObjects)
+	var group sync.WaitGroup
+	for i := range results {
+		for side := range results[i] {
+			group.Go(func() {
+				results[i][side] = t.Create(ctx, fmt.Sprint("contested/", i), strings.NewReader(fmt.Sprint(side)))
+			})
+		}
 	}
-	return group.Wait()
+	group.Wait()
+	decided := false
+	for _, r := range results {
+		switch refused := [2]bool{errors.Is(r[0], ErrExists), errors.Is(r[1], ErrExists)}; {
+		case r[0] == nil && r[1] == nil:
+			return fmt.Errorf("%w: two concurrent requests both created the same object", ErrUnfit)
+		case refused[0] && refused[1]:
+			return fmt.Errorf("%w: it told both of two concurrent requests that the other had created an object", ErrUnfit)
+		case r[0] == nil || r[1] == nil:
+			decided = true
+		}
+	}
+	if !decided { // a busy store may fail some requests, but not all
+		return errors.Join(results[0][:]...)
+	}
+	return nil
 }
 
 func (t trial) expectContent(ctx context.Context, name, want string) error {

@@ -6,7 +6,6 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -70,60 +69,6 @@ func TestCheckDeletesStaleObjects(t *testing.T) {
 	})
 }
 
-func race(ctx context.Context, a, b store.Store) error {
-	errs := make([]error, 2)
-	var group sync.WaitGroup
-	for i, s := range []store.Store{a, b} {
-		group.Go(func() { errs[i] = store.Race(ctx, s, "ab") })
-	}
-	group.Wait()
-	return errors.Join(errs...)
-}
-
-// localCreate makes Create atomic only within one process, as gocloud's folder store does.
-type localCreate struct {
-	store.Store
-	created map[string]bool
-	mu      sync.Mutex
-}
-
-func (s *localCreate) Create(ctx context.Context, name string, content io.Reader) error {
-	if !strings.Contains(name, "/object/") {
-		return s.Store.Create(ctx, name, content)
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.created[name] {
-		return store.ErrExists
-	}
-	s.created[name] = true
-	return nil
-}
-
-func TestRaceFindsNonAtomicCreate(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		m := store.NewMemory()
-		a, b := &localCreate{Store: m, created: map[string]bool{}}, &localCreate{Store: m, created: map[string]bool{}}
-		if err := store.Check(t.Context(), a); err != nil {
-			t.Errorf("Check found a fault that needs two processes: %v", err)
-		}
-		if err := race(t.Context(), a, b); !errors.Is(err, store.ErrUnfit) {
-			t.Errorf("got %v, want ErrUnfit", err)
-		}
-	})
-}
-
-func TestRaceTimesOutWithoutAPeer(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		err := store.Race(ctx, store.NewMemory(), "ab")
-		if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, store.ErrUnfit) {
-			t.Errorf("got %v, want a timeout that is not ErrUnfit", err)
-		}
-	})
-}
-
 func TestTransientErrorsAreNotUnfit(t *testing.T) {
 	runs := map[bool]int{}
 	for seed := range uint64(50) {
@@ -131,7 +76,7 @@ func TestTransientErrorsAreNotUnfit(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			s := storetest.NewFaults(store.NewMemory(), seed, storetest.Odds{Fail: 0.001, Lose: 0.001, Delay: time.Second})
-			err := errors.Join(store.Check(ctx, s), race(ctx, s, s))
+			err := store.Check(ctx, s)
 			if errors.Is(err, store.ErrUnfit) {
 				t.Errorf("seed %d: %v", seed, err)
 			}

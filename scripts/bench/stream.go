@@ -19,7 +19,7 @@ import (
 // startWithoutLog starts a cluster whose coordinator runs in this process and keeps no log.
 func (b *bench) startWithoutLog() (*cluster, error) {
 	var member *gossip.Gossip
-	coord, err := coordinator.New(coordinator.Config{Leads: func(term uint64) { member.Lead(term) }})
+	coord, err := coordinator.New(coordinator.Config{Leads: func(term uint64, log gossip.LogName) { member.Lead(term, log) }})
 	if err != nil {
 		return nil, err
 	}

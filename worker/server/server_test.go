@@ -293,12 +293,12 @@ func TestTheLeaderIsAskedFirst(t *testing.T) {
 // A leader that stands still is left as soon as gossip knows of the next one.
 func TestAStillLeaderIsLeft(t *testing.T) {
 	old := open(t, "127.0.0.1:0")
-	old.gossip.Lead(1)
+	old.gossip.Lead(1, gossip.LogName{})
 	start(t, old.gossip.Addr())
 	first := hear(t, old, attach)
 	old.says <- answer()
 	next := open(t, "127.0.0.1:0", old.gossip.Addr())
-	next.gossip.Lead(2)
+	next.gossip.Lead(2, gossip.LogName{})
 	if second := hear(t, next, attach); second.GetSession() <= first.GetSession() {
 		t.Errorf("session %d follows %d", second.GetSession(), first.GetSession())
 	}

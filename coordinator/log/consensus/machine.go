@@ -190,6 +190,9 @@ func (m *Machine) Wake() {
 	}
 }
 
+// Position returns the log's name, and the last entry that was read or written.
+func (m *Machine) Position() (Name, Number) { return m.place.Log, m.place.Number }
+
 // Due returns the time of the next step, or false if no timer is needed.
 func (m *Machine) Due() (Time, bool) {
 	due := Time(math.MaxInt64)

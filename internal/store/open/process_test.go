@@ -27,7 +27,6 @@ const (
 )
 
 var jobs = map[string]func(context.Context, store.Store) error{
-	"race": func(ctx context.Context, s store.Store) error { return store.Race(ctx, s, "two-processes") },
 	"win":  win,
 	"fill": fill,
 }
@@ -122,18 +121,6 @@ func TestOneOfTwoProcessesCreatesEachObject(t *testing.T) {
 		}
 		if len(won) != contestedObjects {
 			t.Errorf("%d of %d objects were created", len(won), contestedObjects)
-		}
-	})
-}
-
-func TestRacePassesBetweenProcesses(t *testing.T) {
-	eachStore(t, func(t *testing.T, location string) {
-		other := start(t, "race", location)
-		if err := jobs["race"](t.Context(), open(t, location)); err != nil {
-			t.Error(err)
-		}
-		if err := other.Wait(); err != nil {
-			t.Error(err)
 		}
 	})
 }

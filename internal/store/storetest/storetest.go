@@ -31,7 +31,6 @@ func Run(t *testing.T, s store.Store, large int) {
 		"concurrent creates": func(t tester) { t.concurrentCreates(16, 1000) },
 		"large":              func(t tester) { t.large(large) },
 		"check":              func(t tester) { t.ok(store.Check(t.Context(), t.Store)) },
-		"race":               tester.race,
 		"cancelled":          tester.cancelled,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -236,16 +235,6 @@ func (t tester) large(size int) {
 	}
 	t.is(t.Create(t.Context(), "large", bytes.NewReader(content[1:])), store.ErrExists)
 	t.wantContent("large", string(content))
-}
-
-func (t tester) race() {
-	var other error
-	var group sync.WaitGroup
-	group.Go(func() { other = store.Race(t.Context(), t.Store, "abc") })
-	err := store.Race(t.Context(), t.Store, "abc")
-	group.Wait()
-	t.ok(errors.Join(err, other))
-	t.wantList("", "")
 }
 
 func (t tester) cancelled() {

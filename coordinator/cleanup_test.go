@@ -1,0 +1,57 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// lockedObjects is a store that refuses to delete the objects whose names end in "locked".
+type lockedObjects struct {
+	store.Store
+	refusals atomic.Int64
+}
+
+func (s *lockedObjects) Delete(ctx context.Context, name string) error {
+	if strings.HasSuffix(name, "locked") {
+		s.refusals.Add(1)
+		return errors.New("permission denied")
+	}
+	return errors.Join(ctx.Err(), s.Store.Delete(ctx, name))
+}
+
+func TestFailingDeletionsBlockNothingAndEnd(t *testing.T) {
+	s := &lockedObjects{Store: store.NewMemory()}
+	inWorld(t, Config{Store: s}, func(w *world) {
+		var locked []string
+		for job := range uint64(2 * choresAtOnce) {
+			id, prefix := w.endedJob(), output.LogPrefix(job+1)
+			locked = append(locked, prefix+"0-locked")
+			w.must(s.Create(w.ctx, prefix+"0-locked", strings.NewReader("")))
+			for i := range 50 {
+				w.must(s.Create(w.ctx, fmt.Sprint(prefix, i+1), strings.NewReader("")))
+			}
+			w.must(w.client.Remove(w.ctx, id))
+		}
+		advance(time.Second)
+		slices.Sort(locked)
+		if got := w.objects(); !slices.Equal(got, locked) {
+			t.Errorf("the store has %d objects, want only the %d locked ones", len(got), len(locked))
+		}
+		advance(abandonAfter + lastRetry)
+		refusals := s.refusals.Load()
+		advance(time.Hour)
+		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.chores.deleting(plan.JobID(1)) != nil {
+			t.Errorf("the deletions go on: %d more attempts", more)
+		}
+	})
+}

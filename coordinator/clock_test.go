@@ -1,0 +1,95 @@
+package coordinator
+
+import (
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/store"
+)
+
+const year = 365 * 24 * time.Hour
+
+// wrongClock is a wall clock that is ahead by a number of nanoseconds.
+type wrongClock struct{ atomic.Int64 }
+
+func (c *wrongClock) in(config Config) Config {
+	config.wallTime = func(t time.Time) plan.Time { return plan.Time(t.UnixNano() + c.Load()) }
+	return config
+}
+
+// endedJob returns the ID of a cancelled job, which is kept for an hour.
+func (w *world) endedJob() string {
+	id := w.submit("").GetId()
+	_, err := w.client.Cancel(w.ctx, id, "")
+	w.must(err)
+	return id
+}
+
+// The leader's clock jumps ahead, and so does the standby's before it takes over. The third leader
+// has the right time.
+func TestAClockThatJumpsAheadExpiresNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, net, clock, standbyClock := store.NewMemory(), &network{}, &wrongClock{}, &wrongClock{}
+		first := newWorld(t, net, clock.in(lasting(s, one)))
+		defer first.close()
+		ended := first.endedJob()
+		live := first.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{Deadline: plan.Limit(24 * time.Hour)} }).GetId()
+		second := newWorld(t, net, standbyClock.in(lasting(s, two)))
+		defer second.close()
+		check := func(w *world) {
+			t.Helper()
+			advance(time.Minute)
+			_, err := w.client.Get(w.ctx, ended)
+			w.must(err)
+			if job, err := w.client.Get(w.ctx, live); err != nil || api.Ended(job.GetState()) {
+				t.Fatalf("got %v, %v, want a live job", job, err)
+			}
+		}
+		clock.Store(int64(year))
+		check(first)
+		clock.Store(0)
+		check(first)
+		standbyClock.Store(int64(year))
+		first.kill()
+		check(second)
+		second.kill()
+		third := newWorld(t, net, lasting(s, one))
+		defer third.close()
+		check(third)
+		advance(time.Hour)
+		_, err := third.client.Get(third.ctx, ended)
+		third.wantError("the job after its keep time", err, api.NotFound)
+	})
+}
+
+// A clock that was wrong at the start shows neither after its correction, nor under the next leader.
+func TestTimesFollowTheCorrectedClock(t *testing.T) {
+	for _, wrong := range []time.Duration{year, -year} {
+		synctest.Test(t, func(t *testing.T) {
+			s, net, clock := store.NewMemory(), &network{}, &wrongClock{}
+			clock.Store(int64(wrong))
+			first := newWorld(t, net, clock.in(lasting(s, one)))
+			defer first.close()
+			id := first.endedJob()
+			clock.Store(0)
+			check := func(w *world) {
+				t.Helper()
+				job, err := w.client.Get(w.ctx, id)
+				w.must(err)
+				if ended, expires := time.Since(job.GetEnded().AsTime()), time.Until(job.GetExpires().AsTime()); ended != 0 || expires != time.Hour {
+					t.Errorf("after a clock that was off by %v: the job ended %v ago and expires in %v, want 0s and 1h", wrong, ended, expires)
+				}
+			}
+			check(first)
+			first.kill()
+			second := newWorld(t, net, lasting(s, one))
+			defer second.close()
+			check(second)
+		})
+	}
+}

@@ -1,0 +1,124 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/gossip"
+)
+
+// A leader hands over only to a standby that has read its latest log entry. The log's name alone
+// proves too little, because a copy of the store has the same name.
+
+// catchUpWithin is how long a standby may take to read the leader's latest entry.
+const catchUpWithin = 15 * time.Second
+
+// DrainCoordinator ends this coordinator's process, if a standby follows its log.
+func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordinatorRequest) (*pb.DrainCoordinatorResponse, error) {
+	if r.GetAddress() == "" || r.GetTerm() == 0 {
+		return nil, api.Errorf(api.Invalid, "the request names no leader: give the address and the term that DescribeCoordinator reports")
+	}
+	c := s.c
+	peers, err := askLeader(ctx, c, func(l *leader) ([]string, error) { return l.peers(), nil }) // this writes an entry
+	if err != nil {
+		return nil, err
+	}
+	own, err := c.describeLeader(ctx)
+	switch named := r.GetAddress() == own.GetAddress(); {
+	case err != nil:
+		return nil, err
+	case !named && r.GetTerm() < own.GetTerm(): // the call is repeated, because its answer was lost
+		return &pb.DrainCoordinatorResponse{Ends: r.GetAddress(), Next: own.GetAddress()}, nil
+	case !named || r.GetTerm() != own.GetTerm():
+		return nil, api.Errorf(api.Conflict, "the leader has changed: %s leads in term %d, and was not drained; check with millrace coordinators, and drain it if you still want to",
+			own.GetAddress(), own.GetTerm())
+	}
+	next, err := c.findFollower(ctx, peers, own)
+	if err != nil {
+		return nil, err
+	}
+	c.config.Logger.Info("this coordinator is drained", "next", next)
+	c.config.Leave() // the server lets running calls finish, so the client still gets the answer
+	return &pb.DrainCoordinatorResponse{Ends: own.GetAddress(), Next: next}, nil
+}
+
+// peers returns the addresses of the other live coordinators.
+func (l *leader) peers() (addresses []string) {
+	for _, name := range slices.Sorted(maps.Keys(l.members)) {
+		if m := l.members[name]; isLiveCoordinator(m) && !slices.Contains(m.Addresses, l.c.config.Address) {
+			addresses = append(addresses, m.Addresses[0])
+		}
+	}
+	return addresses
+}
+
+func isLiveCoordinator(m gossip.Member) bool {
+	return m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && len(m.Addresses) > 0
+}
+
+// findFollower returns the first peer that proves to follow the leader's log. The error says
+// why each of the peers can't take over.
+func (c *Coordinator) findFollower(ctx context.Context, peers []string, leader *pb.DescribeCoordinatorResponse) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, catchUpWithin)
+	defer cancel()
+	type verdict struct {
+		address string
+		err     error
+	}
+	verdicts := make(chan verdict, len(peers))
+	for _, address := range peers {
+		if !c.work.run(func() { verdicts <- verdict{address, c.awaitFollower(ctx, address, leader)} }) {
+			return "", errStopped
+		}
+	}
+	var reasons strings.Builder
+	for range peers {
+		select {
+		case v := <-verdicts:
+			if v.err == nil {
+				return v.address, nil
+			}
+			fmt.Fprintf(&reasons, "; the one at %s %v", v.address, v.err)
+		case <-c.ended:
+			return "", errStopped
+		}
+	}
+	return "", api.Errorf(api.Conflict, "no other coordinator can take over%s: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts", &reasons)
+}
+
+// awaitFollower waits until the coordinator at an address has read the log as far as the leader.
+// The error completes a sentence about that coordinator.
+func (c *Coordinator) awaitFollower(ctx context.Context, address string, leader *pb.DescribeCoordinatorResponse) error {
+	conn, err := dialPeer(address, c.config.Peers)
+	if err != nil {
+		return fmt.Errorf("has an invalid address (%w)", err)
+	}
+	defer conn.Close()
+	why := errors.New("does not answer")
+	for {
+		switch peer, err := pb.NewFleetServiceClient(conn).DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{}); {
+		case err != nil && ctx.Err() == nil:
+			return fmt.Errorf("does not answer (%w)", api.AsError(err))
+		case err != nil:
+			return why
+		case peer.GetLeads() || peer.GetLog() != "" && peer.GetLog() != leader.GetLog():
+			return errors.New("uses a different store")
+		case peer.GetTerm() == leader.GetTerm() && peer.GetEntry() >= leader.GetEntry():
+			return nil
+		default:
+			why = fmt.Errorf("has read the log to entry %d of %d, so its store fails or is a copy", peer.GetEntry(), leader.GetEntry())
+		}
+		select {
+		case <-time.After(askEvery):
+		case <-ctx.Done():
+			return why
+		}
+	}
+}

@@ -1,0 +1,210 @@
+package coordinator
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// largeOutput is more than fits into a narrow connection.
+var largeOutput = strings.Repeat("x", 400_000)
+
+const largeBatches = 4
+
+// dialNarrow returns a client of both coordinators whose connection holds little unread data.
+func (w *world) dialNarrow(net *network) *api.Client {
+	client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithStaticStreamWindowSize(64<<10)))
+	w.must(err)
+	return client
+}
+
+// runLargeJob runs a job that expires two seconds after its end. Its result and its dead letters
+// are objects in the store, and its last batch can be retried.
+func (w *world) runLargeJob(f *fakeWorker) (id string) {
+	job, err := w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: "99"} }), "", api.KeepFor(2*time.Second))
+	w.must(err)
+	f.credit(20)
+	f.plan(planOf(2*largeBatches + 1))
+	leases := f.grants(2*largeBatches + 1)
+	for i := range largeBatches {
+		f.report(f.stored(leases[2*i], largeOutput))
+		f.ack()
+		f.setAside(leases[2*i+1], 2*i, largeOutput, largeOutput)
+	}
+	broken := outcome(leases[2*largeBatches], "")
+	broken.Class = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
+	f.report(broken)
+	f.ack()
+	f.done(f.grant(), "") // the batch can't be split
+	f.setAside(f.grant(), 2*largeBatches, "breaks the stage")
+	w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
+	return job.GetId()
+}
+
+// slowReads read a large job in each way. They call pause after the first data, and return an error
+// unless they get all of the rest.
+var slowReads = map[string]func(ctx context.Context, client *api.Client, id string, pause func()) error{
+	"result": func(ctx context.Context, client *api.Client, id string, pause func()) error {
+		r, err := client.Result(ctx, id)
+		if err != nil {
+			return err
+		}
+		defer r.Close()
+		pause()
+		_, err = io.CopyN(io.Discard, r, int64(largeBatches*len(largeOutput)))
+		return err
+	},
+	"dead letters": func(ctx context.Context, client *api.Client, id string, pause func()) error {
+		n := 0
+		for _, err := range client.DeadLetters(ctx, id) {
+			if err != nil {
+				return err
+			}
+			if n++; n == 1 {
+				pause()
+			}
+		}
+		if n != 2*largeBatches+1 {
+			return io.ErrUnexpectedEOF
+		}
+		return nil
+	},
+}
+
+func TestASlowReaderGetsItsResultOrAClearError(t *testing.T) {
+	type cluster struct {
+		first, second *world
+		worker        *fakeWorker
+		id            string
+	}
+	retry := func(c cluster) {
+		_, err := c.first.client.Retry(c.first.ctx, c.id)
+		c.first.must(err)
+		c.worker.done(c.worker.grant(), "mended")
+	}
+	for name, test := range map[string]struct {
+		meanwhile func(cluster)
+		want      string // in the error; empty for none
+	}{
+		"the keep time ends":     {func(cluster) { advance(30 * time.Minute) }, ""},
+		"a failover":             {func(c cluster) { advance(30 * time.Minute); c.first.kill(); advance(10 * time.Minute) }, ""},
+		"a retry and a failover": {func(c cluster) { retry(c); c.first.kill() }, "while you were reading"},
+		"a removal":              {func(c cluster) { c.first.must(c.first.client.Remove(c.first.ctx, c.id)) }, "it was removed"},
+	} {
+		for way, read := range slowReads {
+			t.Run(name+"/"+way, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					s, net := store.NewMemory(), &network{}
+					c := cluster{first: newWorld(t, net, lasting(s, one))}
+					defer c.first.close()
+					c.worker = c.first.attach("w1", 1)
+					c.id = c.first.runLargeJob(c.worker)
+					c.second = newWorld(t, net, lasting(s, two))
+					defer c.second.close()
+					client := c.first.dialNarrow(net)
+					defer client.Close()
+					err := read(c.first.ctx, client, c.id, func() { synctest.Wait(); test.meanwhile(c); synctest.Wait() })
+					if (err == nil) != (test.want == "") || err != nil && !strings.Contains(err.Error(), test.want) {
+						t.Errorf("got the error %v, want %q", err, test.want)
+					}
+					advance(16 * time.Minute)
+					if left := c.second.objects(); len(left) > 0 {
+						t.Errorf("long after the read, the store has %v", left)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestDroppedLettersEndTheirReadWithAnError(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := &network{}
+		w := newWorld(t, net, Config{})
+		defer w.close()
+		id, client := w.runLargeJob(w.attach("w1", 1)), w.dialNarrow(net)
+		defer client.Close()
+		err := slowReads["dead letters"](w.ctx, client, id, func() {
+			w.must(w.client.DropDeadLetters(w.ctx, id))
+			synctest.Wait()
+		})
+		w.wantError("the read", err, api.Conflict)
+	})
+}
+
+func TestAResumedReaderLearnsOfARestart(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.attachWithCredit()
+		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), api.Rereading())
+		w.must(err)
+		f.plan(typedPlan("BIGINT"))
+		leases := f.grants(2)
+		r, err := w.client.Result(w.ctx, job.GetId())
+		w.must(err)
+		r.Close()
+		f.requestWidening(leases[1], zipAsText)
+		resumed, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId(), Version: &r.Header().Version})
+		w.must(err)
+		_, err = resumed.Recv()
+		w.wantError("the resumed read", err, api.Stale)
+	})
+}
+
+func TestRemovedLogsEndTheirReadWithAnError(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		id := w.submit("").GetId()
+		page := output.Single(plan.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
+		w.must(w.store.Create(w.ctx, output.LogPrefix(1)+"page", bytes.NewReader(page)))
+		var last error
+		for _, last = range w.client.Logs(w.ctx, id, true) {
+			if last == nil {
+				_, err := w.client.Cancel(w.ctx, id, "")
+				w.must(err)
+				w.must(w.client.Remove(w.ctx, id))
+			}
+		}
+		w.wantError("the read", last, api.NotFound)
+	})
+}
+
+func TestStaleReadsWriteNoLogEntry(t *testing.T) {
+	inWorld(t, lasting(store.NewMemory(), one), func(w *world) {
+		id := w.submit("").GetId()
+		entries := func() (n int) {
+			synctest.Wait()
+			for _, err := range w.store.List(w.ctx, "log/", "") {
+				w.must(err)
+				n++
+			}
+			return n
+		}
+		for name, read := range map[string]func(*api.Client) (any, error){
+			"Get":     func(c *api.Client) (any, error) { return c.Get(w.ctx, id) },
+			"List":    func(c *api.Client) (any, error) { return c.List(w.ctx, 0) },
+			"Explain": func(c *api.Client) (any, error) { return c.Explain(w.ctx, id) },
+			"Running": func(c *api.Client) (any, error) { return c.Running(w.ctx, id) },
+			"Fleet":   func(c *api.Client) (any, error) { return c.Fleet(w.ctx) },
+		} {
+			for client, want := range map[*api.Client]int{w.client: 1, w.client.AllowStale(): 0} {
+				before := entries()
+				_, err := read(client)
+				w.must(err)
+				if got := entries() - before; got != want {
+					t.Errorf("%s wrote %d log entries, want %d", name, got, want)
+				}
+			}
+		}
+	})
+}

@@ -218,7 +218,9 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	if err := o.finish(); err != nil {
 		return err
 	}
-	o.config.Version, o.config.Logger, o.config.OpenStore = Version, a.logger(a.stderr), open.Store
+	logger, flush := a.processLogger()
+	defer flush()
+	o.config.Version, o.config.Logger, o.config.OpenStore = Version, logger, open.Store
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(o.config.Coordinator.MaxMemory)
 	}

@@ -16,7 +16,10 @@ func (a *app) drainCommand() *cobra.Command {
 	cmd, o := a.selectorCommand("drain", "Let workers finish their batches and exit",
 		`Drain workers: they take no new batches, finish the running ones, and exit.
 Batches that are still running after --within restart on other workers. The
-command lists the selected workers.`,
+command lists the selected workers.
+
+With --coordinator, the leader stops instead. It refuses unless a standby has
+read its whole log from the same store.`,
 		"  millrace drain rack7-3 rack7-4\n  millrace drain --label rack=7 --within 5m\n  millrace drain --coordinator",
 		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
 			workers, err := conn.Drain(ctx, selector, within)

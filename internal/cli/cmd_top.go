@@ -67,10 +67,11 @@ func (a *app) top(ctx context.Context, conn *connection, every time.Duration) er
 
 // clusterState returns the jobs that have not ended, and the workers.
 func (conn *connection) clusterState(ctx context.Context) (view.Cluster, error) {
-	jobs, err := conn.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true})
+	polling := conn.AllowStale()
+	jobs, err := polling.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true})
 	if err != nil {
 		return view.Cluster{}, err
 	}
-	workers, err := conn.Fleet(ctx)
+	workers, err := polling.Fleet(ctx)
 	return view.Cluster{Jobs: jobs, Workers: workers}, err
 }

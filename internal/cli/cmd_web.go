@@ -48,7 +48,7 @@ func (a *app) serveWeb(ctx context.Context, conn *connection, listen string) err
 	if err != nil {
 		return failed(fmt.Errorf("--page: %w", err))
 	}
-	site := &web.Site{Key: rand.Text(), Client: conn.Client, State: conn.clusterState, JobReport: jobReport, CallError: conn.callError}
+	site := &web.Site{Key: rand.Text(), Client: conn.AllowStale(), State: conn.clusterState, JobReport: jobReport, CallError: conn.callError}
 	const requestWithin, answerWithin = 10 * time.Second, time.Minute
 	server := &http.Server{
 		Handler: site.Handler(), ReadTimeout: requestWithin, WriteTimeout: answerWithin, MaxHeaderBytes: 16 << 10,

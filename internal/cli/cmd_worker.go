@@ -141,7 +141,7 @@ func (a *app) workerConfig(c *server.Config) error {
 		c.Programs.Secrets = []string{a.configFile}
 	}
 	c.OpenStore = open.Store
-	c.Functions, c.Version, c.Logger = a.functions, Version, a.logger(a.stderr)
+	c.Functions, c.Version = a.functions, Version
 	return nil
 }
 
@@ -150,6 +150,9 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 	if err := a.workerConfig(c); err != nil {
 		return err
 	}
+	logger, flush := a.processLogger()
+	defer flush()
+	c.Logger = logger
 	var err error
 	if c.Token, err = readToken(c.Token); err != nil {
 		return err

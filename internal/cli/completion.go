@@ -101,7 +101,7 @@ func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Complet
 // jobIDs offers the jobs that pass a filter, newest first, each after a prefix. A nil filter passes all.
 func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
 	return func(ctx context.Context, conn *connection) (ids []cobra.Completion, err error) {
-		jobs, err := conn.List(ctx, maxListed)
+		jobs, err := conn.AllowStale().List(ctx, maxListed)
 		for _, job := range jobs {
 			if filter == nil || filter(job) {
 				ids = append(ids, described(prefix+job.GetId(), view.JobState(job)+" "+job.GetName()))
@@ -112,7 +112,7 @@ func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
 }
 
 func workerNames(ctx context.Context, conn *connection) (names []cobra.Completion, err error) {
-	workers, err := conn.Workers(ctx)
+	workers, err := conn.AllowStale().Workers(ctx)
 	for _, w := range workers {
 		names = append(names, described(w.GetName(), api.ShortName(w.GetState())+" "+view.Labels(w.GetLabels())))
 	}

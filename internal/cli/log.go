@@ -3,6 +3,8 @@ package cli
 import (
 	"io"
 	"log/slog"
+
+	"github.com/millrace/millrace/internal/telemetry"
 )
 
 // logName is the flag that sets the log level.
@@ -32,10 +34,19 @@ func defaultLevel(command string) slog.Level {
 }
 
 // logger returns a logger with the level of --log and the format of --log-format.
-func (a *app) logger(to io.Writer) *slog.Logger {
+func (a *app) logger(to io.Writer) *slog.Logger { return slog.New(a.logHandler(to)) }
+
+// processLogger returns the logger of a coordinator or a worker, which a blocked standard error
+// doesn't stop. The caller must flush it before the process exits.
+func (a *app) processLogger() (_ *slog.Logger, flush func()) {
+	queue := telemetry.NewLogQueue(a.stderr, a.logHandler)
+	return queue.Logger(), queue.Close
+}
+
+func (a *app) logHandler(to io.Writer) slog.Handler {
 	options := &slog.HandlerOptions{Level: a.level}
 	if a.logFormat == "json" {
-		return slog.New(slog.NewJSONHandler(to, options))
+		return slog.NewJSONHandler(to, options)
 	}
-	return slog.New(slog.NewTextHandler(to, options))
+	return slog.NewTextHandler(to, options)
 }

@@ -1,0 +1,34 @@
+//go:build unix
+
+package main_test
+
+import (
+	"syscall"
+	"testing"
+)
+
+// A coordinator and a worker whose standard error nobody reads run a job, and stop when asked to.
+func TestABlockedLogStopsNothing(t *testing.T) {
+	w := parallel(t, map[string]string{"a.txt": "x\n"})
+	c := w.newCluster(0)
+	w.fifo("log")
+	pipe, err := syscall.Open(w.path("log"), syscall.O_RDWR|syscall.O_NONBLOCK|syscall.O_CLOEXEC, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer syscall.Close(pipe)
+	for err == nil { // fill it
+		_, err = syscall.Write(pipe, []byte{'\n'})
+	}
+	blocked := func(args ...string) *process {
+		return c.started(c.spawn("sh", append([]string{"-c", `exec "$0" "$@" 2>log`, millrace}, args...)...), args[0])
+	}
+	c.coordinator.kill()
+	c.coordinator = blocked("coordinator", "--listen", c.server(), "--gossip", c.gossip(), "--store", c.path("store"))
+	worker := blocked("worker", "--join", c.gossip(), "--data-root", c.dir, "--allow-command", "*", "--sandbox", "off")
+	c.done(c.submit("-q", "--command", "cat", "a.txt"), "x\n")
+	for _, p := range []*process{worker, c.coordinator} {
+		c.signal(p.cmd, syscall.SIGTERM)
+		c.exits(p, 0)
+	}
+}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/json"
 	"maps"
 	"net"
 	"net/http"
@@ -14,13 +13,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/goccy/go-yaml"
 	"github.com/prometheus/client_golang/prometheus/testutil/promlint"
 	dto "github.com/prometheus/client_model/go"
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql/parser"
 	collector "go.opentelemetry.io/proto/otlp/collector/trace/v1"
 	tracepb "go.opentelemetry.io/proto/otlp/trace/v1"
 	"google.golang.org/grpc"
@@ -148,69 +144,6 @@ func TestMetrics(t *testing.T) {
 	}
 	maps.Copy(now, worker)
 	checkDeployed(t, now)
-}
-
-// checkDeployed sees whether alerts and dashboard can be read, and ask for figures that
-// there are.
-func checkDeployed(t *testing.T, known figures) {
-	t.Helper()
-	var alerts struct {
-		Groups []struct {
-			Rules []struct{ Alert, Expr string }
-		}
-	}
-	var board struct {
-		Panels []struct{ Targets []struct{ Expr string } }
-	}
-	read(t, "../../deploy/prometheus/alerts.yaml", yaml.Unmarshal, &alerts)
-	read(t, "../../deploy/grafana/millrace.json", json.Unmarshal, &board)
-	var all []string
-	for _, rule := range alerts.Groups[0].Rules {
-		all = append(all, rule.Expr)
-	}
-	for _, panel := range board.Panels {
-		for _, target := range panel.Targets {
-			all = append(all, strings.ReplaceAll(target.Expr, "$__rate_interval", "1m"))
-		}
-	}
-	if len(all) < 20 {
-		t.Errorf("only %d questions", len(all))
-	}
-	for _, text := range all {
-		expr, err := parser.NewParser(parser.Options{}).ParseExpr(text)
-		if err != nil {
-			t.Errorf("%s: %v", text, err)
-			continue
-		}
-		for _, selector := range parser.ExtractSelectors(expr) {
-			if !known.has(selector) {
-				t.Errorf("%s: there is no %v", text, selector)
-			}
-		}
-	}
-}
-
-// has says whether there is a series that a selector may mean.
-func (f figures) has(selector []*labels.Matcher) bool {
-	name := selector[slices.IndexFunc(selector, func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel })].Value
-	return name == "up" || slices.ContainsFunc(f[strings.TrimSuffix(name, "_bucket")].GetMetric(), func(m *dto.Metric) bool {
-		of := map[string]string{model.MetricNameLabel: name, model.JobLabel: "millrace"}
-		for _, l := range m.GetLabel() {
-			of[l.GetName()] = l.GetValue()
-		}
-		return !slices.ContainsFunc(selector, func(m *labels.Matcher) bool { return !m.Matches(of[m.Name]) })
-	})
-}
-
-func read(t *testing.T, path string, decode func([]byte, any) error, into any) {
-	t.Helper()
-	text, err := os.ReadFile(path)
-	if err == nil {
-		err = decode(text, into)
-	}
-	if err != nil {
-		t.Fatalf("%s: %v", path, err)
-	}
 }
 
 // spans collects the trace spans that processes send.

@@ -173,12 +173,10 @@ func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
 	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && alone) { // that worker reads the client's stdin itself
 		return api.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
 	}
-	to := r.GetSpec().GetSink()
-	hasSink := to.GetFiles() != nil || to.GetKafka() != nil || to.GetPostgres() != nil || to.GetWebhook() != nil
-	if r.GetSpec().GetFollow() != nil && !hasSink && !alone && !r.GetPlanOnly() {
-		return api.Errorf(api.Invalid, "a stream on a fleet needs a sink: add sink.files (--output FOLDER), sink.kafka, sink.postgres or sink.webhook; or print its results with millrace run")
+	if alone || r.GetPlanOnly() { // the client prints a stream's results, or there are none
+		return nil
 	}
-	return nil
+	return api.RequireSink(r.GetSpec())
 }
 
 // refusal converts the ledger's answer into an error, or nil.

@@ -305,7 +305,7 @@ func TestWatchCoalesces(t *testing.T) {
 	})
 }
 
-func TestAStreamOnAFleetNeedsASink(t *testing.T) {
+func TestAStreamOnAClusterNeedsASink(t *testing.T) {
 	for name, c := range map[string]struct {
 		sink                     *pb.Sink
 		alone, planOnly, refused bool

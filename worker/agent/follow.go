@@ -92,7 +92,7 @@ func (a *Agent) results(job *pb.JobContext) (sinks.Sink, error) {
 		return &sinks.Files{Roots: a.config.Roots, To: to.GetFiles(), Format: job.GetPlan().GetResultFormat(), Job: writer}, nil
 	}
 	if c == nil || c.Results == nil {
-		return nil, processor.Fatal("the results of a job that never ends need a sink, unless millrace run prints them")
+		return nil, processor.Fatal("%v", api.RequireSink(job.GetSpec()))
 	}
 	return c.Results, nil
 }

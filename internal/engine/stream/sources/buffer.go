@@ -110,14 +110,20 @@ type Buffer struct {
 	news      chan struct{} // a piece was added, or the input has ended
 	room      chan struct{} // something was taken
 
-	fingerprints map[string]Fingerprint
-	names        map[string]string // the file name of each fragment, for messages
+	files map[string]fileIdentity // by fragment
+}
+
+// fileIdentity identifies the file of a fragment: to users by its name, and to a later run by its
+// fingerprint. The fingerprint is zero until something is read.
+type fileIdentity struct {
+	name        string
+	fingerprint Fingerprint
 }
 
 // NewBuffer returns an empty buffer.
 func NewBuffer() *Buffer {
 	return &Buffer{
-		Most: maxBuffer, fragments: map[string]time.Time{}, fingerprints: map[string]Fingerprint{}, names: map[string]string{},
+		Most: maxBuffer, fragments: map[string]time.Time{}, files: map[string]fileIdentity{},
 		news: make(chan struct{}, 1), room: make(chan struct{}, 1),
 	}
 }
@@ -178,14 +184,14 @@ func (b *Buffer) Expect(fragment string) {
 func (b *Buffer) SetName(fragment, name string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.names[fragment] = name
+	b.files[fragment] = fileIdentity{name, b.files[fragment].fingerprint}
 }
 
 // Name returns a fragment's name for messages. A partition or a pipe is its own name.
 func (b *Buffer) Name(fragment string) string {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	return cmp.Or(b.names[fragment], fragment)
+	return cmp.Or(b.files[fragment].name, fragment)
 }
 
 // Rest notes that there is nothing more to read in a fragment now.

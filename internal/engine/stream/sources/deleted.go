@@ -32,7 +32,6 @@ func (b *Buffer) Forget(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	delete(b.fragments, fragment)
-	delete(b.fingerprints, fragment)
-	delete(b.names, fragment)
+	delete(b.files, fragment)
 	b.forgotten = append(b.forgotten, fragment)
 }

@@ -3,7 +3,6 @@ package sources
 import (
 	"cmp"
 	"hash/fnv"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -29,20 +28,26 @@ type Fingerprint struct {
 func (b *Buffer) Fingerprints() map[string]Fingerprint {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	return maps.Clone(b.fingerprints)
+	all := make(map[string]Fingerprint, len(b.files))
+	for fragment, file := range b.files {
+		if file.fingerprint != (Fingerprint{}) {
+			all[fragment] = file.fingerprint
+		}
+	}
+	return all
 }
 
 // SetFingerprint records a fragment's fingerprint.
 func (b *Buffer) SetFingerprint(fragment string, f Fingerprint) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.fingerprints[fragment] = f
+	b.files[fragment] = fileIdentity{b.files[fragment].name, f}
 }
 
 func (b *Buffer) fingerprint(fragment string) Fingerprint {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	return b.fingerprints[fragment]
+	return b.files[fragment].fingerprint
 }
 
 func hash(text []byte) uint64 {

@@ -17,7 +17,10 @@ import (
 func (f *following) runAgain(want ...string) {
 	f.Helper()
 	next := NewBuffer()
-	next.fingerprints, f.buffer = f.buffer.Fingerprints(), next
+	for fragment, fingerprint := range f.buffer.Fingerprints() {
+		next.SetFingerprint(fragment, fingerprint)
+	}
+	f.buffer = next
 	files := &Files{Source: &pb.Source{Files: []string{f.folder}}, Ends: true, Postponed: func(string, string) {}}
 	text := Text{Dialect: reader.Dialect{Format: reader.CSV, Delimiter: ",", Header: true, MaxRecord: 1 << 20}}
 	if err := files.Run(f.Context(), text, f.at, next); err != nil {

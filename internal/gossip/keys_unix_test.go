@@ -1,0 +1,35 @@
+//go:build unix
+
+package gossip
+
+import (
+	"log/slog"
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+)
+
+// A shell passes a secret as <(command), which is a pipe. A second read would block or find no keys.
+func TestAKeyFileThatIsAPipeIsReadOnce(t *testing.T) {
+	t.Parallel()
+	pipe := filepath.Join(t.TempDir(), "keys")
+	if err := syscall.Mkfifo(pipe, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	written := make(chan error, 1)
+	go func() { written <- os.WriteFile(pipe, []byte(NewKey()), 0o600) }()
+	file, err := OpenKeys("gossip", pipe, slog.New(slog.DiscardHandler))
+	if err != nil || <-written != nil || len(file.Keys()) != 1 {
+		t.Fatalf("the pipe's key was not read: %v", err)
+	}
+
+	first, second := string(file.Keys()[0]), NewKey()
+	go func() { written <- os.WriteFile(pipe, []byte(second), 0o600) }() // it waits for a reader
+	if file.refresh(); string(file.Keys()[0]) != first {
+		t.Fatal("the pipe was read again")
+	}
+	if text, err := os.ReadFile(pipe); string(text) != second || <-written != nil {
+		t.Errorf("the pipe has %q (%v), want the second key", text, err)
+	}
+}

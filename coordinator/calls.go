@@ -184,7 +184,8 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 		return value, refusal
 	case <-up.Done():
 		why := *api.AsError(context.Cause(up))
-		if !errors.Is(context.Cause(up), context.Cause(l.ctx)) { // the term goes on, and f's facts may still become durable
+		unsure := !errors.Is(context.Cause(up), context.Cause(l.ctx)) // the term goes on, and f's facts may still become durable
+		if unsure && !admission.ReadOnly(ctx) {
 			why.Message += "; the request may still take effect, so check before you repeat it"
 		}
 		return none, &why

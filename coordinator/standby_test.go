@@ -237,6 +237,11 @@ func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
 			_, err := first.client.Cancel(first.ctx, job.GetId(), "")
 			lost <- err
 		}()
+		waiting := make(chan error, 1)
+		go func() {
+			_, err := first.client.Get(first.ctx, job.GetId())
+			waiting <- err
+		}()
 		advance(7 * time.Second)
 		if f.catchUp(); len(f.received.Acks) > 0 {
 			t.Errorf("the leader acknowledged an outcome without its store: %v", &f.received)
@@ -245,8 +250,10 @@ func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
 			t.Errorf("got %q, want it to name the store, and to warn that the cancel may take effect", e.Message)
 		}
 		_, err = first.client.Get(first.ctx, job.GetId())
-		if e := first.wantError("a read-only call", err, api.Unavailable); !strings.Contains(e.Message, "store") || strings.Contains(e.Message, "may still take effect") {
-			t.Errorf("got %q, want it to name the store, without a warning", e.Message)
+		for what, err := range map[string]error{"a read-only call from before the outage": <-waiting, "a later one": err} {
+			if e := first.wantError(what, err, api.Unavailable); !strings.Contains(e.Message, "store") || strings.Contains(e.Message, "may still take effect") {
+				t.Errorf("%s: got %q, want it to name the store, without a warning", what, e.Message)
+			}
 		}
 
 		second := newWorld(t, net, lasting(s, two))

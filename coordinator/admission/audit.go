@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
-// changing are the methods that are audited.
+// changing are the methods that change the state of a cluster. They are audited.
 var changing = map[string]bool{
 	pb.JobService_SubmitJob_FullMethodName:          true,
 	pb.JobService_SubmitLargeJob_FullMethodName:     true,
@@ -30,6 +30,12 @@ var changing = map[string]bool{
 	pb.FleetService_UncordonWorkers_FullMethodName:  true,
 	pb.FleetService_Ban_FullMethodName:              true,
 	pb.IdentityService_CreateToken_FullMethodName:   true,
+}
+
+// ReadOnly reports whether the context is that of a call that leaves the cluster's state as it is.
+func ReadOnly(ctx context.Context) bool {
+	method, isCall := grpc.Method(ctx)
+	return isCall && !changing[method]
 }
 
 // maxAudited is the longest subject in an audit line, in bytes.

@@ -16,13 +16,10 @@ import (
 
 // workerLoad is the ledger's scheduling state for one worker. Its leases are in grant order.
 type workerLoad struct {
-	leases []*lease
-	pools  []*pool   // that the worker is a member of
-	due    plan.Time // the time of its next timer
-	// reservedBy is the job that waits for the whole worker, or nil.
-	reservedBy *job
-	// sharedUntil ends the other batches' turn after a batch that needs the whole worker is preempted.
-	sharedUntil plan.Time
+	leases      []*lease
+	pools       []*pool   // that the worker is a member of
+	due         plan.Time // the time of its next timer
+	reservation reservation
 	// stalled: the worker gets no lease ahead until it has a free slot again.
 	stalled bool
 }
@@ -81,7 +78,7 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 			break
 		}
 		switch t, busy := l.choose(j.work, w); {
-		case t != nil && t.wantsAll() && l.now < l.loads[w].sharedUntil:
+		case t != nil && t.wantsAll() && l.loads[w].reservation.yields(l.now):
 			whole = cmp.Or(whole, t)
 		case t != nil:
 			l.grant(t, w)
@@ -116,40 +113,6 @@ func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
 		}
 	}
 	return l.chooseNew(k, w)
-}
-
-// reserve lets a worker run empty for a batch that needs all of it. A job reserves at most one
-// worker. Any other idle worker may still take the batch first.
-func (l *Ledger) reserve(j *job, w *workers.Worker) {
-	if h := l.loads[w]; h.reservedBy == nil && (j.reserved == nil || !j.reserved.Ready()) {
-		l.unreserve(j)
-		j.reserved, h.reservedBy = w, j
-	}
-}
-
-// unreserve ends a job's reservation.
-func (l *Ledger) unreserve(j *job) {
-	if w := j.reserved; w != nil {
-		l.loads[w].reservedBy, j.reserved = nil, nil
-		l.newWork = true
-	}
-}
-
-// reservedForOthers reports whether a reservation bars a batch from a worker. A batch is not barred
-// if it has a higher priority or needs a whole worker.
-func (l *Ledger) reservedForOthers(w *workers.Worker, t *task) bool {
-	h := l.loads[w]
-	if h == nil || h.reservedBy == nil || t.wantsAll() {
-		return false
-	}
-	own := func(x *lease) bool { return x.task.work.job.user == h.reservedBy.user && !x.task.work.isSerial() }
-	if t.work.job.user != h.reservedBy.user && slices.ContainsFunc(h.leases, own) {
-		return false // else one endless batch of the reserving user would block the whole worker
-	}
-	if l.now < h.sharedUntil { // else the preempted batch would take the worker back at once
-		return t.work.job.Settings.Priority < h.reservedBy.Settings.Priority
-	}
-	return t.work.job.Settings.Priority <= h.reservedBy.Settings.Priority
 }
 
 // chooseNew is choose for a batch that is not cut yet.

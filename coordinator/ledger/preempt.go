@@ -29,7 +29,7 @@ func (l *Ledger) preempt() {
 			x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
 			x.task.slots = max(x.task.slots, oneSlot)
 			if x.task.wantsAll() {
-				l.loads[x.worker].sharedUntil = l.now.Add(l.preemptAfter(x))
+				l.loads[x.worker].reservation.yieldsUntil = l.now.Add(l.preemptAfter(x))
 			}
 			l.end(x, preempted, "another user has waited for its slot")
 			l.match()
@@ -96,12 +96,10 @@ func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 // preempted. Afterwards each lease's user must have at most one slot fewer than the share's user.
 // Otherwise that user would preempt in turn.
 func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
-	h := l.loads[w]
 	stays := func(x *lease) bool {
 		return !l.mustYield(x, s) || x.task.work.job.user.running-w.Taken+1 < s.user.running+w.Slots
 	}
-	reserved := h.reservedBy != nil && h.reservedBy.share == s && l.now >= h.sharedUntil
-	return reserved && l.occupied(w) && !slices.ContainsFunc(h.leases, stays)
+	return l.reservedFor(s, w) && !slices.ContainsFunc(l.loads[w].leases, stays)
 }
 
 // recallStalled recalls leases that have waited at a worker for long, behind batches that may never

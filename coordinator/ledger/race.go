@@ -71,7 +71,7 @@ func (l *Ledger) racing() (jobs []*job) {
 // needed: no slot is free, or a batch waits for their whole worker.
 func (l *Ledger) cancelSuperseded(j *job) {
 	for _, x := range slices.Clone(j.work.duplicates) {
-		needed := l.fleet.Free == 0 || l.loads[x.worker].reservedBy != nil
+		needed := l.fleet.Free == 0 || l.loads[x.worker].reservation.job != nil
 		if needed && l.now.Sub(x.progressAt) > 2*l.cfg.Stuck {
 			l.end(x, superseded, "the batch was split, and its parts need the slot")
 		}

@@ -186,8 +186,8 @@ func (l *Ledger) forgetWorker(w *workers.Worker) {
 	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); known {
 		l.record(&facts.WorkerForgotten{Worker: string(w.Worker)})
 	}
-	if h := l.loads[w]; h != nil && h.reservedBy != nil {
-		l.unreserve(h.reservedBy)
+	if h := l.loads[w]; h != nil && h.reservation.job != nil {
+		l.unreserve(h.reservation.job)
 	}
 	l.leavePools(w)
 	delete(l.loads, w)

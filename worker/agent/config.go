@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
@@ -50,6 +51,8 @@ type Config struct {
 	Incarnation uint64
 	// Console is the standard input and output for streams; may be nil.
 	Console *Console
+	// ProgramOutput receives the standard error of programs as they write it; may be nil.
+	ProgramOutput func(*pb.LogEntry)
 	// Roots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.
 	Roots *roots.Roots
 	// Network holds the addresses that streams may connect to; nil allows all.

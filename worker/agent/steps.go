@@ -33,6 +33,7 @@ func (a *Agent) makeRunner() {
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp,
 		Roots: c.Roots, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
+		ProgramOutput: c.ProgramOutput,
 	})
 	if !c.Alone { // a lone worker makes its own plans, and no client asks for its logs
 		a.runner.Verify = a.verify

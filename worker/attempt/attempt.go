@@ -67,6 +67,8 @@ type Config struct {
 	Roots *roots.Roots
 	// Logs keeps the programs' messages. It may be nil.
 	Logs *joblog.Writer
+	// ProgramOutput receives the same messages at once. It may be nil.
+	ProgramOutput func(*pb.LogEntry)
 	// Uploads reads the files that clients have uploaded; there are none when nil.
 	Uploads *uploads.Uploads
 	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.

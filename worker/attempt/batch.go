@@ -3,7 +3,10 @@ package attempt
 import (
 	"log/slog"
 	"os"
+	"strings"
 	"sync"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -63,6 +66,12 @@ func (b *batch) skip(bad *processor.BadRecord) error {
 
 func (b *batch) log(text []byte) {
 	b.runner.Logs.Append(b.runner.Proof(b.lease), b.job.GetStage().GetName(), uint64(b.lease.GetBatch()), b.lease.GetAttempt(), text)
+	if b.runner.ProgramOutput != nil {
+		b.runner.ProgramOutput(&pb.LogEntry{
+			Time: timestamppb.Now(), Worker: b.runner.Worker, Stage: b.job.GetStage().GetName(),
+			Batch: uint64(b.lease.GetBatch()), Attempt: b.lease.GetAttempt(), Text: strings.ToValidUTF8(string(text), "\uFFFD"),
+		})
+	}
 }
 
 // tempDir makes the temporary folder on first use, because that takes longer than a small batch.

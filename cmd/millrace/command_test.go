@@ -74,12 +74,12 @@ func TestCommandsAreTriedAgain(t *testing.T) {
 	const flaky = `cat; echo x >>tries; test $(wc -l <tries) -ge 3`
 	w := parallel(t, map[string]string{"a.txt": "a\n"})
 	w.done(w.run("run", "--shell", "--command", flaky, "--stats", "stats.json", "a.txt"), "a\n", "2 retries")
-	if s := w.stats("stats.json"); s.Retries != 2 || s.RecordsIn != 1 || s.RecordsOut != 1 {
+	if s := w.stats("stats.json").GetJob().GetStats(); s.GetRetries() != 2 || s.GetCounters().GetRecordsIn() != 1 || s.GetCounters().GetRecordsOut() != 1 {
 		t.Errorf("%+v", s)
 	}
 	w.write("tries", "")
 	w.fails(w.run("run", "--shell", "--command", flaky, "--retries", "1", "--stats", "stats.json", "a.txt"), "exited with status 1")
-	if s := w.stats("stats.json"); s.Retries != 1 {
+	if s := w.stats("stats.json").GetJob().GetStats(); s.GetRetries() != 1 {
 		t.Errorf("%+v", s)
 	}
 }
@@ -137,12 +137,12 @@ func TestCommandsThatSayMuch(t *testing.T) {
 		t.Errorf("%d bytes, want %d: %v", n, size, err)
 	}
 	w.done(ended(cmd, &stderr), "")
-	if peak := w.stats("stats.json").PeakMemory; peak > 256<<20 {
+	if peak := w.stats("stats.json").GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)
 	}
 	got := w.run("run", "--retries", "0", "--stats", "errors.json", "--shell", "--command", fmt.Sprintf("yes error | head -c %d >&2; exit 1", size/4), "a.txt")
 	w.fails(got, "exited with status 1", "  | error")
-	if peak := w.stats("errors.json").PeakMemory; peak > 256<<20 || len(got.stderr) > 32<<10 {
+	if peak := w.stats("errors.json").GetLocal().GetPeakMemoryBytes(); peak > 256<<20 || len(got.stderr) > 32<<10 {
 		t.Errorf("%d bytes of memory, %d of errors", peak, len(got.stderr))
 	}
 }

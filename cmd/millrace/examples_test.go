@@ -4,7 +4,6 @@ package main_test
 
 import (
 	"crypto/sha256"
-	"encoding/json"
 	"fmt"
 	"io/fs"
 	"math"
@@ -18,6 +17,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/corpus"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -138,8 +140,9 @@ func TestExampleClassic(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var s statistics
-	if err := json.Unmarshal(data, &s); err != nil || s.Batches != 10 || s.RecordsIn != 10_000 || s.ProcessingSpeed > 1000 {
+	summary := &pb.Summary{}
+	err = protojson.Unmarshal(data, summary)
+	if s := summary.GetJob().GetStats(); err != nil || s.GetBatchesDone() != 10 || s.GetCounters().GetRecordsIn() != 10_000 || s.GetRecordsPerSecond() > 1000 {
 		t.Errorf("%v: %s", err, data)
 	}
 }

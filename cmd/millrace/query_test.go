@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // A query that is invalid, or reaches beyond its input, is refused before any batch runs.
@@ -53,7 +55,7 @@ func TestQueriesThatAreRefused(t *testing.T) {
 			w := parallel(t, map[string]string{"a.csv": "k,v\nx,1\n", "secret": "secret\n", "secret.csv": "s\nsecret\n"})
 			got := w.run("run", "--sql", query, "--stats", "stats.json", "--output", "out", "a.csv")
 			w.fails(got, said...)
-			if s := w.stats("stats.json"); s.Batches != 0 || s.Retries != 0 || s.State != "failed" {
+			if s := w.stats("stats.json").GetJob(); s.GetStats().GetBatchesDone() != 0 || s.GetStats().GetRetries() != 0 || s.GetState() != pb.JobState_JOB_STATE_FAILED {
 				t.Errorf("%+v", s)
 			}
 			if left := strings.Join(w.list("."), " "); left != "a.csv secret secret.csv stats.json" {

@@ -70,7 +70,7 @@ func TestBadRecords(t *testing.T) {
 			w.fails(w.run("run", "--sql", query, c.file), "a bad record in "+w.path(c.file), place, c.reason, "--max-bad")
 			got := w.run("run", "--max-bad", "1", "--stats", "stats.json", "--sql", query, c.file)
 			w.want(got, 1, answer, "1 bad record was set aside", place, c.reason)
-			if s := w.stats("stats.json"); s.RecordsSkipped != 1 || s.Retries != 0 {
+			if s := w.stats("stats.json").GetJob().GetStats(); s.GetCounters().GetRecordsSkipped() != 1 || s.GetRetries() != 0 {
 				t.Errorf("%+v", s)
 			}
 		})

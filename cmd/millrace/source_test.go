@@ -289,7 +289,7 @@ func TestTinyFiles(t *testing.T) {
 	want := fmt.Sprintf("n,s\n%d,%d\n", n, n*(n-1)/2)
 	got := w.run("run", "--stats", "stats.json", "--sql", "SELECT count(*) AS n, sum(v) AS s FROM input", "tiny/*/*.csv")
 	w.done(got, want, "done in")
-	if peak := w.stats("stats.json").PeakMemory; peak > 1<<30 {
+	if peak := w.stats("stats.json").GetLocal().GetPeakMemoryBytes(); peak > 1<<30 {
 		t.Errorf("%d bytes of memory", peak)
 	}
 	w.done(w.run("run", "-q", "--batch-files", "500", "--command", "grep -c x", "--output", "out", "tiny"), "")
@@ -315,7 +315,7 @@ func TestOneLargeFile(t *testing.T) {
 	}
 	got := w.run("run", "--format", "lines", "--batch-bytes", "256MiB", "--stats", "stats.json", "--command", "wc -c", "large.bin")
 	w.done(got, strings.Repeat("268435456\n", 4))
-	if peak := w.stats("stats.json").PeakMemory; peak > 256<<20 {
+	if peak := w.stats("stats.json").GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)
 	}
 }

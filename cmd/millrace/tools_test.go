@@ -6,7 +6,6 @@ import (
 	"bufio"
 	"bytes"
 	"compress/gzip"
-	"encoding/json"
 	"errors"
 	"io"
 	"os"
@@ -14,6 +13,9 @@ import (
 	"testing"
 
 	"github.com/klauspost/compress/zstd"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 func gzipped(t *testing.T, text string) string {
@@ -52,26 +54,14 @@ func (w *world) convert(from, to string) {
 	w.done(w.finish(cmd), "")
 }
 
-// statistics holds the fields of --stats that the tests check.
-type statistics struct {
-	State           string           `json:"state"`
-	RecordsIn       int64            `json:"records_in"`
-	RecordsOut      int64            `json:"records_out"`
-	RecordsSkipped  int64            `json:"records_skipped"`
-	Retries         int64            `json:"retries"`
-	PeakMemory      int64            `json:"peak_memory_bytes"`
-	Counters        map[string]int64 `json:"counters"`
-	Batches         int64            `json:"batches"`
-	ProcessingSpeed float64          `json:"processing_speed_records_per_second"`
-}
-
-func (w *world) stats(name string) statistics {
+// stats reads a file that --stats has written.
+func (w *world) stats(name string) *pb.Summary {
 	w.Helper()
-	var s statistics
-	if err := json.Unmarshal([]byte(w.read(name)), &s); err != nil {
+	summary := &pb.Summary{}
+	if err := protojson.Unmarshal([]byte(w.read(name)), summary); err != nil {
 		w.Fatal(err)
 	}
-	return s
+	return summary
 }
 
 // until reads all of in, and returns it. It calls act when a line first contains the words.

@@ -36,6 +36,7 @@ import (
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/worker"
 )
@@ -74,6 +75,7 @@ type app struct {
 	drains  atomic.Bool     // the second signal cancels stopNow, and only the third exits
 	stopNow context.Context // cancelled by the second signal
 
+	events      eventLog
 	flushTraces func()
 }
 
@@ -110,10 +112,11 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	defer stop()
 	root := a.root()
 	defer func() { a.flushTraces() }()
-	help := &output{to: a.stdout} // records write errors, which cobra drops
+	help := output.New(a.stdout, nil) // records write errors, which cobra drops
 	root.SetOut(help)
 	root.SetArgs(args)
-	return a.report(cmp.Or(root.ExecuteContext(ctx), help.err))
+	cmd, err := root.ExecuteContextC(ctx)
+	return a.report(a.endEvents(ctx, cmd, cmp.Or(err, help.Err())))
 }
 
 // duplicateWindow is the time within which two signals count as one. timeout(1) signals a process,
@@ -143,6 +146,7 @@ func (a *app) untilSignal() (context.Context, func()) {
 			stop(second)
 			second = interrupted{<-signals}
 		}
+		a.events.endBeforeExit(second)
 		os.Exit(second.status())
 	}()
 	return ctx, func() { cancel(nil) }
@@ -150,6 +154,12 @@ func (a *app) untilSignal() (context.Context, func()) {
 
 // interrupted is the cause of a context that a signal has cancelled.
 type interrupted struct{ by os.Signal }
+
+// isInterrupted reports whether a signal has cancelled ctx, and returns the exit status for it.
+func isInterrupted(ctx context.Context) (int, bool) {
+	signal, ok := errors.AsType[interrupted](context.Cause(ctx))
+	return signal.status(), ok
+}
 
 func (i interrupted) Error() string {
 	if i.by == os.Interrupt {

@@ -103,8 +103,7 @@ func (a *app) configurableCommands() []configured {
 	coordinator, worker := of(coordinatorName, "a coordinator"), of(workerName, "a worker")
 	submit, run := of(submitName, "submit and the other client commands"), of(runName, "a job on this machine")
 	forCoordinator, forWorker := addCoordinatorFlags(coordinator), addWorkerFlags(worker)
-	forSubmit, forRun := addSubmitFlags(submit), &runOptions{}
-	addRunSettings(run, forRun)
+	forSubmit, forRun := addSubmitFlags(submit), addRunFlags(run)
 	return []configured{
 		{coordinator, forCoordinator.finish},
 		{worker, func() error { return a.workerConfig(forWorker) }},

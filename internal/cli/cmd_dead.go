@@ -174,7 +174,8 @@ func (a *app) showLetter(ctx context.Context, conn *connection, id string, numbe
 }
 
 func (a *app) deadExportCommand() *cobra.Command {
-	var file string
+	var path string
+	var overwrite bool
 	cmd := &cobra.Command{
 		Use: "export ID", Short: "Export the bad records, so you can fix and rerun them",
 		Long: `Export a job's bad records in the format and encoding of its input, so you can
@@ -185,15 +186,30 @@ Parquet rows are exported as JSON.`,
 		Example: "  millrace dead export k3x9a-7 -o bad.csv\n  millrace dead export k3x9a-7 | less",
 		Args:    exactlyOne(whichJob),
 	}
-	cmd.Flags().StringVarP(&file, "output", "o", "", "write to this `file` instead of standard output")
+	cmd.Flags().StringVarP(&path, outputFlag, "o", "", "write to this `file` instead of standard output")
+	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "replace the output file if it exists")
 	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		job, err := conn.Get(ctx, args[0])
 		if err != nil {
 			return conn.callError(ctx, err)
 		}
-		out := &output{to: a.stdout}
-		out.guard(conn, job)
-		return intoFile(file, out, func(to io.Writer) error { return a.exportLetters(ctx, conn, args[0], to) })
+		// An earlier export looks like any other data, and the user may have corrected it since.
+		rule := contentRule{func(io.Reader) bool { return overwrite }, ": add --overwrite to replace it"}
+		file, err := a.openFlagFile(ctx, commandFiles{outputs: map[string]string{outputFlag: path}}, outputFlag, rule)
+		if err != nil {
+			return failed(err) // the status of every --output that can't be written
+		}
+		defer file.Close()
+		to := a.stdout
+		if file != nil {
+			if err := file.discardOld(); err != nil {
+				return failed(err)
+			}
+			to = file.file
+		}
+		out := newOutput(to, conn, nil)
+		out.Guard(job)
+		return a.exportLetters(ctx, conn, args[0], out)
 	})
 }
 

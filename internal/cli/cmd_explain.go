@@ -31,15 +31,6 @@ without running a job, use millrace run --explain or millrace submit --explain.`
 	})
 }
 
-// explain prints the plan of a job that was submitted with --explain.
-func (r *job) explain(last *pb.Job) error {
-	explained, err := r.client.Explain(r.alive, last.GetId())
-	if err != nil {
-		return failed(err)
-	}
-	return r.app.printPlan(explained, last)
-}
-
 func (a *app) printPlan(explained *pb.ExplainJobResponse, job *pb.Job) error {
 	if a.json {
 		return a.printJSON(explained)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -74,8 +75,8 @@ func jobReport(job *pb.Job, waiting []string) string {
 	var b strings.Builder
 	b.WriteString(view.Job(job, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
-		tellFailure(&b, job.GetFailure(), nil)
-		suggestRetry(&b, job, nil)
+		view.WriteFailure(&b, "the job", job.GetFailure(), jobflags.WithFlagNames)
+		view.WriteHints(&b, view.FailureHint(job.GetFailure(), nil), view.RetryHint(job, ""))
 	}
 	view.WriteSetAside(&b, job.GetStats(), view.LettersHint(job))
 	return b.String()

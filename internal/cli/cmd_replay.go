@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/runner/output"
 	far "github.com/millrace/millrace/internal/store/remote"
 	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/worker/agent"
@@ -78,7 +79,10 @@ func (a *app) replayCommand() *cobra.Command {
 			if !trust && conn.isForeign(job) {
 				return failed(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], view.Plain(job.GetUser())))
 			}
-			return a.replay(cmd.Context(), conn, which, format)
+			out := newOutput(a.stdout, conn, nil)
+			out.Format = format
+			out.Guard(job)
+			return a.replay(cmd.Context(), conn, which, out)
 		})
 	}
 	return cmd
@@ -115,7 +119,7 @@ func parseBatch(args []string) (batchChoice, error) {
 }
 
 // replay fetches a batch and runs it.
-func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, format string) error {
+func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, out *output.Writer) error {
 	var letter *pb.DeadLetter
 	if which.letter > 0 {
 		var err error
@@ -143,7 +147,7 @@ func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, f
 		return agent.Replay(ctx, agent.Config{
 			Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultMemory(), TempDir: folder,
 			AllowCommands: command.Allowed{command.Any}, Functions: a.functions, Store: inputs, Logger: a.logger(a.stderr),
-		}, batch, letter, func(o *pb.Outcome, parts []processor.Part) error { return a.printReplayed(ctx, o, parts, format) })
+		}, batch, letter, func(o *pb.Outcome, parts []processor.Part) error { return a.printReplayed(ctx, o, parts, out) })
 	})
 	if err == nil || errors.As(err, new(*exitError)) {
 		return err
@@ -152,7 +156,7 @@ func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, f
 }
 
 // printReplayed prints a batch's output, or its failure.
-func (a *app) printReplayed(ctx context.Context, o *pb.Outcome, parts []processor.Part, format string) error {
+func (a *app) printReplayed(ctx context.Context, o *pb.Outcome, parts []processor.Part, out *output.Writer) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, context.Cause(ctx)}
 	}
@@ -161,7 +165,7 @@ func (a *app) printReplayed(ctx context.Context, o *pb.Outcome, parts []processo
 		view.WriteFailure(a.stderr, "the batch", o.GetFailure(), jobflags.WithFlagNames)
 		return &exitError{status: statusFailed}
 	}
-	if err := a.writeParts(ctx, parts, format); err != nil {
+	if err := writeParts(ctx, parts, out); err != nil {
 		return err
 	}
 	if !done {
@@ -175,16 +179,12 @@ func (a *app) printReplayed(ctx context.Context, o *pb.Outcome, parts []processo
 
 // writeParts writes a batch's output. Bytes are copied unchanged, and records are formatted like
 // a result.
-func (a *app) writeParts(ctx context.Context, parts []processor.Part, format string) error {
-	out := &output{to: a.stdout}
-	form, err := outputForm{format, terminalWidth(a.stdout) > 0}.of(&pb.ResultHeader{Format: pb.Format_FORMAT_ARROW}, nil)
-	if err != nil {
-		return err
-	}
-	records := &recordWriter{format: form.format, to: out}
+func writeParts(ctx context.Context, parts []processor.Part, out *output.Writer) error {
+	records := out.Records()
 	for _, part := range parts {
+		var err error
 		if part.Records != nil {
-			err = records.all(part.Records(ctx))
+			err = records.Write(part.Records(ctx))
 		} else {
 			err = copyPart(ctx, part, out)
 		}
@@ -192,10 +192,7 @@ func (a *app) writeParts(ctx context.Context, parts []processor.Part, format str
 			return err
 		}
 	}
-	if records.encoder != nil {
-		return records.encoder.Close()
-	}
-	return nil
+	return records.Close()
 }
 
 func copyPart(ctx context.Context, part processor.Part, to io.Writer) error {

@@ -208,3 +208,7 @@ func startError(ctx context.Context, err error) error {
 	}
 	return &exitError{statusUsage, err}
 }
+
+// workerGC is the GOGC value of a cluster's worker. It is higher than for `run`, because a worker has
+// more memory to itself.
+const workerGC = 400

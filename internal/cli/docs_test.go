@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"reflect"
 	"regexp"
 	"slices"
 	"strings"
@@ -212,13 +211,15 @@ func docsApp(t *testing.T) *app {
 	return &app{functions: functions}
 }
 
-// Each field that --stats writes has its place in a table.
-func TestDocsTellTheStats(t *testing.T) {
+// The reference names each field of the events, and thus of --stats.
+func TestDocsListTheFieldsOfEvents(t *testing.T) {
 	text := page(t, docs+"reference/json.md")
-	for _, field := range reflect.VisibleFields(reflect.TypeFor[summary]()) {
-		name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
-		if name != "" && !strings.Contains(text, "`"+name+"`") {
-			t.Errorf("json.md lacks the field %s", name)
+	messages := pb.File_millrace_v1_events_proto.Messages()
+	for i := range messages.Len() {
+		for fields, j := messages.Get(i).Fields(), 0; j < fields.Len(); j++ {
+			if name := string(fields.Get(j).Name()); !regexp.MustCompile("[`.]" + name + "[`.]").MatchString(text) {
+				t.Errorf("json.md lacks the field %s", fields.Get(j).FullName())
+			}
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"io"
 	"strings"
 	"testing"
 
@@ -8,6 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -26,8 +28,8 @@ func specOf(t *testing.T, args ...string) *pb.JobSpec {
 	return job.Spec
 }
 
-// What a job must make for each way to write its result.
-func TestChooseOutput(t *testing.T) {
+// Each way of writing a result needs a certain format from the job.
+func TestFormatOfANewJob(t *testing.T) {
 	for _, test := range []struct {
 		stage, asked string
 		terminal     bool
@@ -53,19 +55,29 @@ func TestChooseOutput(t *testing.T) {
 	} {
 		stage, more, _ := strings.Cut(test.stage, " ")
 		spec := specOf(t, append(strings.Fields(more), "--"+stage, "x", "a")...)
-		form, err := (&app{}).chooseOutput(spec, test.asked, test.terminal)
-		if err != nil || form.format != test.form || spec.GetSink().GetFormat() != test.makes {
-			t.Errorf("%+v: %q by %s, %v", test, form.format, spec.GetSink().GetFormat(), err)
+		out, err := prepareOutput(spec, test.asked, test.terminal)
+		if err != nil || out.Format != test.form || spec.GetSink().GetFormat() != test.makes {
+			t.Errorf("%+v: %q by %s, %v", test, out.Format, spec.GetSink().GetFormat(), err)
 		}
 	}
 }
 
-func TestChooseOutputOfFiles(t *testing.T) {
+func prepareOutput(spec *pb.JobSpec, format string, onTerminal bool) (*output.Writer, error) {
+	var terminal *output.Terminal
+	if onTerminal {
+		terminal = &output.Terminal{}
+	}
+	out := output.New(io.Discard, terminal)
+	out.Format = format
+	return out, out.Prepare(spec, nil)
+}
+
+func TestFormatOfAFolder(t *testing.T) {
 	spec := specOf(t, "--sql", "x", "--output", "out", "a")
-	if _, err := (&app{}).chooseOutput(spec, "parquet", true); err != nil || spec.GetSink().GetFormat() != pb.Format_FORMAT_PARQUET {
+	if _, err := prepareOutput(spec, "parquet", true); err != nil || spec.GetSink().GetFormat() != pb.Format_FORMAT_PARQUET {
 		t.Errorf("%s, %v", spec.GetSink(), err)
 	}
-	if _, err := (&app{}).chooseOutput(spec, "table", true); err == nil {
+	if _, err := prepareOutput(spec, "table", true); err == nil {
 		t.Error("table: no error")
 	}
 	cmd := &cobra.Command{}

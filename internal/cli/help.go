@@ -29,7 +29,7 @@ var runGroups = []flagGroup{
 	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single"}},
 	{"Read the input", []string{"format", "types", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "store", "key"}},
-	{"Inspect the job", []string{"explain", "stats", "quiet", "name", "help"}},
+	{"Inspect the job", []string{"explain", "stats", "events", "quiet", "name", "help"}},
 	{"Run a program (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
 	{"Call a Python function (--python)", []string{"python-batches", "python-interpreter"}},
 	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},

@@ -6,8 +6,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-
-	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // wantHelp runs a job with a mistake that is not in its records, and checks the advice.
@@ -64,7 +62,7 @@ func TestSkippedLinesAreReported(t *testing.T) {
 		`skipped a preamble of 1 line in each file, from "Sales of May" in a.csv`, "skipped lines that begin with # as comments")
 }
 
-// Values beyond the sample that could lose information are errors that name the flag.
+// A value after the sample that could be misread is an error, which names the flag that helps.
 func TestLaterDoubtsAreErrors(t *testing.T) {
 	needSQL(t)
 	many := "a,b\n# checked\n" + strings.Repeat("x,1\n", 700_000)
@@ -81,16 +79,4 @@ func TestPythonFailureOffersMaxBadOnlyIfOtherRecordsPass(t *testing.T) {
 	w := place(t, map[string]string{"a.txt": "1\nx\n", "f.py": "def parse(line):\n    int(line)\ndef typo(line):\n    lien\n"})
 	w.want(w.run("", "run", "--python", "f.py:parse", "a.txt"), 1, "", "a.txt at offset 2: ValueError", "line 2, in parse", `a.txt at offset 2: "x"`, "--max-bad N")
 	w.wantHelp("NameError", "--python", "f.py:typo", "a.txt", "--retries", "1")
-}
-
-func TestCommandHint(t *testing.T) {
-	for line, want := range map[string]bool{
-		"a | b": true, "a >f": true, "a 2>&1": true, `a "$MILLRACE_FILE"`: true, "convert - out/{/.}.png": true,
-		"tr '|' ,": false, "awk '$1 > 2'": false, "xargs -I {} echo {}": false, `sh -c 'wc "$MILLRACE_FILE"'`: false,
-	} {
-		spec := &pb.JobSpec{Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: line}}}}
-		if hint := commandHint(spec); (hint != "") != want {
-			t.Errorf("%s: the hint is %q", line, hint)
-		}
-	}
 }

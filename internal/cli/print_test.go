@@ -63,15 +63,7 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 	}
 }
 
-// Two reasons for waiting count as the same if only their durations differ.
-func TestReasonsWithoutTheirTimes(t *testing.T) {
-	same := [2]string{"1 of 2 workers is busy; the first in 59m26.9s", "1 of 2 workers is busy; the first in 31ms"}
-	if untimed(same[0]) != untimed(same[1]) || untimed("1 of 2 workers is busy") == untimed("2 of 2 workers are busy") {
-		t.Errorf("%q, %q", untimed(same[0]), untimed(same[1]))
-	}
-}
-
-func TestJSONAndForeignResultsHaveNoControls(t *testing.T) {
+func TestJSONHasNoControls(t *testing.T) {
 	file, err := os.Create(filepath.Join(t.TempDir(), "out"))
 	if err != nil {
 		t.Fatal(err)
@@ -79,11 +71,10 @@ func TestJSONAndForeignResultsHaveNoControls(t *testing.T) {
 	defer file.Close()
 	const text, escaped = "é\x1b\u009b\u202e", `"é\u001b\u009b\u202e"` + "\n"
 	a := &app{stdout: file}
-	_, err = (&output{to: file, plain: true}).Write([]byte(text))
-	if err := errors.Join(err, a.printJSON(text), a.printJSONLine(text)); err != nil {
+	if err := errors.Join(a.printJSON(text), a.printJSONLine(text)); err != nil {
 		t.Fatal(err)
 	}
-	if got, _ := os.ReadFile(file.Name()); string(got) != "é???"+escaped+escaped {
+	if got, _ := os.ReadFile(file.Name()); string(got) != escaped+escaped {
 		t.Errorf("got %q", got)
 	}
 }

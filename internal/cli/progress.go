@@ -14,53 +14,93 @@ import (
 	"golang.org/x/term"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
 
-// showAfter keeps the bar away from jobs that are done before one has looked.
-const showAfter = 300 * time.Millisecond
+// barDelay is the time before the progress bar appears, so that short jobs never show one.
+const barDelay = 300 * time.Millisecond
 
-// barWidth is how wide the bar itself is, in cells, and minBarWidth how narrow it
-// may become before figures are left out. Below minRoom figures have it all.
+// Widths, in characters.
 const (
-	barWidth    = 24
+	// barWidth is the normal width of the bar, without the text around it.
+	barWidth = 24
+	// minBarWidth is how far the bar shrinks before figures are left out.
 	minBarWidth = 12
-	minRoom     = 40
+	// minRoomForBar is the free width below which the figures take all of it.
+	minRoomForBar = 40
 )
 
-// progress is the bar on a terminal. It is a writer too: what is written to it
-// stands above the bar.
-type progress struct {
-	to    *os.File
-	timer *time.Timer // starts the bar; nil when there will be none
-	news  atomic.Pointer[news]
+// progressBar shows a job's progress on a terminal. Text that is written to it appears above the bar.
+type progressBar struct {
+	to      *os.File
+	enabled bool
+	// status is atomic because the bar's goroutine reads it, and must never wait for mu.
+	status atomic.Pointer[barStatus]
 
 	mu      sync.Mutex
-	bars    *mpb.Progress // nil unless shown
+	timer   *time.Timer   // shows the bar; nil before the first update
+	bars    *mpb.Progress // nil unless the bar is visible
 	bar     *mpb.Bar
 	stopped bool
 }
 
-// news is what the bar shows. It is read by the bar's own goroutine, which must
-// never wait for ours.
-type news struct {
-	job    *pb.Job // as last told
-	told   time.Time
-	saying func() string // in place of the job's progress
-	ending string        // why it is being cancelled
-	waits  string        // why nothing of it runs
+// barStatus is the content of the progress bar. It is immutable.
+type barStatus struct {
+	job        *pb.Job
+	activity   *pb.Activity // replaces the job's progress; may be nil
+	since      time.Time    // when job was reported, or when activity started
+	cancelling bool
+	waiting    string // why no batch runs
 }
 
-func newProgress(to *os.File, wanted bool) *progress {
-	p := &progress{to: to}
-	p.news.Store(&news{})
-	if wanted && term.IsTerminal(int(to.Fd())) {
-		p.timer = time.AfterFunc(showAfter, p.show)
-	}
+// newProgressBar returns a bar that appears only if it is wanted and to is a terminal.
+func newProgressBar(to *os.File, wanted bool) *progressBar {
+	p := &progressBar{to: to, enabled: wanted && term.IsTerminal(int(to.Fd()))}
+	p.status.Store(&barStatus{})
 	return p
 }
 
-func (p *progress) show() {
+func (p *progressBar) setJob(job *pb.Job) {
+	p.update(func(s *barStatus) {
+		s.job, s.activity, s.since = job, nil, time.Now()
+		if job.GetStats().GetBatchesRunning() > 0 {
+			s.waiting = ""
+		}
+	})
+}
+
+func (p *progressBar) setActivity(activity *pb.Activity) {
+	p.update(func(s *barStatus) {
+		if activity.GetKind() == pb.ActivityKind_ACTIVITY_KIND_CANCELLING {
+			s.cancelling = true
+			return
+		}
+		if activity.GetKind() != s.activity.GetKind() {
+			s.since = time.Now()
+		}
+		s.activity = activity
+	})
+}
+
+func (p *progressBar) setWaiting(reasons string) {
+	p.update(func(s *barStatus) { s.waiting = reasons })
+}
+
+// update changes the status. The first update schedules the bar's appearance.
+func (p *progressBar) update(change func(*barStatus)) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	status := *p.status.Load()
+	change(&status)
+	p.status.Store(&status)
+	if p.enabled && p.timer == nil {
+		p.timer = time.AfterFunc(barDelay, p.show)
+	}
+	p.advance()
+}
+
+func (p *progressBar) show() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.stopped {
@@ -69,154 +109,34 @@ func (p *progress) show() {
 	p.bars = mpb.New(mpb.WithOutput(p.to), mpb.WithWidth(barWidth), mpb.WithRefreshRate(100*time.Millisecond))
 	p.bar = p.bars.New(0, mpb.BarStyle(),
 		mpb.BarRemoveOnComplete(),
-		mpb.PrependDecorators(decor.Any(func(decor.Statistics) string { return p.news.Load().headline() })),
-		mpb.AppendDecorators(decor.Any(func(s decor.Statistics) string { return p.news.Load().figures(s.AvailableWidth, time.Now()) })))
+		mpb.PrependDecorators(decor.Any(func(decor.Statistics) string { return p.status.Load().headline() + " " })),
+		mpb.AppendDecorators(decor.Any(func(s decor.Statistics) string { return p.status.Load().figures(s.AvailableWidth, time.Now()) })))
 	p.advance()
 }
 
-// update tells how the job is.
-func (p *progress) update(job *pb.Job) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	said := p.news.Load()
-	p.news.Store(&news{job: job, told: time.Now(), ending: said.ending, waits: said.waits})
-	p.advance()
+// advance moves a visible bar. The total is one too high, so that only stop removes the bar.
+func (p *progressBar) advance() {
+	if p.bar != nil {
+		done, total := p.status.Load().position()
+		p.bar.SetTotal(total+1, false)
+		p.bar.SetCurrent(done)
+	}
 }
 
-// say shows a text in place of a job's progress; nil ends that.
-func (p *progress) say(text func() string) { p.news.Store(&news{saying: text}) }
-
-// cancelling says that the job is about to end before its time.
-func (p *progress) cancelling() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	said := *p.news.Load()
-	said.ending = "cancelling "
-	p.news.Store(&said)
-}
-
-// waits says why nothing of the job runs; nothing ends that.
-func (p *progress) waits(why string) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	said := *p.news.Load()
-	said.waits = why
-	p.news.Store(&said)
-}
-
-// shows says whether there is a bar.
-func (p *progress) shows() bool { return p.timer != nil }
-
-// advance moves the bar. It never completes by itself: stop removes it.
-func (p *progress) advance() {
-	if p.bar == nil {
-		return
-	}
-	stats := p.news.Load().job.GetStats()
-	p.bar.SetTotal(stats.GetPositionsTotal()+1, false)
-	p.bar.SetCurrent(stats.GetPositionsDone())
-}
-
-// headline says what is being done.
-func (n *news) headline() string {
-	stats := n.job.GetStats()
-	switch {
-	case n.saying != nil:
-		return n.saying() + " "
-	case n.ending != "":
-		return n.ending
-	case n.job.GetUploading():
-		return "uploading "
-	case n.job.GetPaused():
-		return "paused "
-	case n.waits != "":
-		return "waiting "
-	case n.job.GetState() <= pb.JobState_JOB_STATE_PLANNING:
-		return "planning "
-	case n.job.GetState() == pb.JobState_JOB_STATE_COMMITTING:
-		return "moving files into place "
-	}
-	if stats.GetPositionsTotal() == 0 {
-		return "following "
-	}
-	return fmt.Sprintf("%3d%% ", 100*stats.GetPositionsDone()/max(stats.GetPositionsTotal(), 1))
-}
-
-// figures are those beside the bar: as many as there is room for, in cells, and
-// the most wanted ones first.
-func (n *news) figures(room int, now time.Time) string {
-	if n.job == nil {
-		return ""
-	}
-	if room >= minRoom {
-		room -= minBarWidth + 2
-	}
-	parts := n.parts(now)
-	for len(parts) > 1 && len(strings.Join(parts, "  ")) > room-1 {
-		parts = withoutLeast(parts)
-	}
-	text := strings.Join(parts, "  ")
-	if n.waits != "" {
-		text = view.Clip(text, max(room-1, view.MinWidth))
-	}
-	return " " + text
-}
-
-// withoutLeast leaves out the figure that one misses least: the last but one,
-// since the last one is the time.
-func withoutLeast(parts []string) []string {
-	return slices.Delete(parts, len(parts)-2, len(parts)-1)
-}
-
-// parts are the figures that are known. Nothing is told of a speed before the
-// first batch is done.
-func (n *news) parts(now time.Time) []string {
-	stats := n.job.GetStats()
-	since := now.Sub(n.told)
-	if n.waits != "" {
-		return []string{n.waits}
-	}
-	if stats.GetStatus() != "" {
-		return []string{stats.GetStatus()}
-	}
-	elapsed := stats.GetElapsed().AsDuration() + since
-	var parts []string
-	if n.job.GetUploading() {
-		parts = append(parts, view.Size(stats.GetPositionsDone())+" of "+view.Size(stats.GetPositionsTotal()))
-	} else if stats.GetBatchesDone() > 0 {
-		counters, seconds := stats.GetCounters(), max(stats.GetElapsed().AsDuration().Seconds(), 0.001)
-		parts = append(parts, view.Count(stats.GetBatchesDone(), "batch", "batches"))
-		if stats.GetRetries() > 0 {
-			parts = append(parts, view.Count(stats.GetRetries(), "retry", "retries"))
-		}
-		parts = append(parts, view.Compact(float64(counters.GetRecordsIn())/seconds)+" records/s",
-			view.Size(int64(float64(counters.GetBytesIn())/seconds))+"/s")
-	} else if stats.GetRetries() > 0 {
-		parts = append(parts, view.Count(stats.GetRetries(), "retry", "retries"))
-	}
-	if left := stats.GetRemaining(); left != nil {
-		return append(parts, max(left.AsDuration()-since, 0).Round(time.Second).String()+" left")
-	}
-	return append(parts, elapsed.Round(time.Second).String())
-}
-
-// stop takes the bar away, for good.
-func (p *progress) stop() {
+// stop removes the bar permanently.
+func (p *progressBar) stop() {
 	p.mu.Lock()
 	bars, bar := p.bars, p.bar
 	p.bars, p.bar, p.stopped = nil, nil, true
 	p.mu.Unlock()
-	if p.timer != nil {
-		p.timer.Stop()
-	}
 	if bars != nil {
 		bar.Abort(true)
 		bars.Wait()
 	}
 }
 
-// Write writes above the bar, or plainly when there is none.
-func (p *progress) Write(text []byte) (int, error) {
+// Write writes text above the bar, or directly if no bar is visible.
+func (p *progressBar) Write(text []byte) (int, error) {
 	p.mu.Lock()
 	bars := p.bars
 	p.mu.Unlock()
@@ -227,3 +147,104 @@ func (p *progress) Write(text []byte) (int, error) {
 	}
 	return p.to.Write(text)
 }
+
+// position returns how much of the work is done.
+func (s *barStatus) position() (done, total int64) {
+	if s.activity != nil {
+		return min(s.activity.GetBytesDone(), s.activity.GetBytesTotal()), s.activity.GetBytesTotal()
+	}
+	return s.job.GetStats().GetPositionsDone(), s.job.GetStats().GetPositionsTotal()
+}
+
+// headline returns the text to the left of the bar.
+func (s *barStatus) headline() string {
+	inputs := strings.Replace(view.Plain(strings.Join(s.activity.GetInputs(), ", ")), runner.StdinName, "standard input", 1)
+	done, total := s.position()
+	switch kind := s.activity.GetKind(); {
+	case kind == pb.ActivityKind_ACTIVITY_KIND_READING_PIPES:
+		return "reading " + inputs + ": " + view.Size(s.activity.GetBytesDone())
+	case kind == pb.ActivityKind_ACTIVITY_KIND_READING_RESULT:
+		return "waiting for the result of " + inputs
+	case s.cancelling:
+		return "cancelling"
+	case kind == pb.ActivityKind_ACTIVITY_KIND_UPLOADING || s.job.GetUploading():
+		return "uploading"
+	case s.job.GetPaused():
+		return "paused"
+	case s.waiting != "":
+		return "waiting"
+	case s.job.GetState() <= pb.JobState_JOB_STATE_PLANNING:
+		return "planning"
+	case s.job.GetState() == pb.JobState_JOB_STATE_COMMITTING:
+		return "moving files into place"
+	case total == 0:
+		return "following"
+	}
+	return fmt.Sprintf("%3d%%", 100*done/total)
+}
+
+// figures returns the text to the right of the bar. It leaves out the figures that don't fit into
+// room characters.
+func (s *barStatus) figures(room int, now time.Time) string {
+	var parts []string
+	switch {
+	case s.activity.GetKind() == pb.ActivityKind_ACTIVITY_KIND_UPLOADING:
+		parts = s.uploadFigures(now.Sub(s.since))
+	case s.activity != nil || s.job == nil:
+		return ""
+	default:
+		parts = s.jobFigures(now.Sub(s.since))
+	}
+	if room >= minRoomForBar {
+		room -= minBarWidth + 2
+	}
+	for len(parts) > 1 && len(strings.Join(parts, "  ")) > room-1 {
+		parts = slices.Delete(parts, len(parts)-2, len(parts)-1) // the last figure is the time, which always stays
+	}
+	text := strings.Join(parts, "  ")
+	if s.waiting != "" {
+		text = view.Clip(text, max(room-1, view.MinWidth))
+	}
+	return " " + text
+}
+
+// uploadFigures returns the bytes sent, and the time left once it can be estimated.
+func (s *barStatus) uploadFigures(elapsed time.Duration) []string {
+	done, total := s.position()
+	sent := view.Size(done) + " of " + view.Size(total)
+	if done == 0 || elapsed < time.Second {
+		return []string{sent, seconds(elapsed)}
+	}
+	return []string{sent, seconds(time.Duration(float64(elapsed)*float64(total-done)/float64(done))) + " left"}
+}
+
+// jobFigures returns the job's figures, the most important first and the time last. age is the time
+// since the job's last progress event.
+func (s *barStatus) jobFigures(age time.Duration) []string {
+	stats := s.job.GetStats()
+	if s.waiting != "" {
+		return []string{s.waiting}
+	}
+	if stats.GetStatus() != "" {
+		return []string{view.Plain(stats.GetStatus())}
+	}
+	var parts []string
+	if stats.GetBatchesDone() > 0 {
+		parts = append(parts, view.Count(stats.GetBatchesDone(), "batch", "batches"))
+	}
+	if stats.GetRetries() > 0 {
+		parts = append(parts, view.Count(stats.GetRetries(), "retry", "retries"))
+	}
+	if stats.GetBatchesDone() > 0 { // the speed is unknown before the first batch is done
+		counters, elapsed := stats.GetCounters(), max(stats.GetElapsed().AsDuration().Seconds(), 0.001)
+		parts = append(parts, view.Compact(float64(counters.GetRecordsIn())/elapsed)+" records/s",
+			view.Size(int64(float64(counters.GetBytesIn())/elapsed))+"/s")
+	}
+	if left := stats.GetRemaining(); left != nil {
+		return append(parts, seconds(max(left.AsDuration()-age, 0))+" left")
+	}
+	return append(parts, seconds(stats.GetElapsed().AsDuration()+age))
+}
+
+// seconds formats a duration in whole seconds.
+func seconds(d time.Duration) string { return d.Round(time.Second).String() }

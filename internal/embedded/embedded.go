@@ -1,7 +1,6 @@
-// Package embedded runs a coordinator and a worker in this process, joined by an
-// in-memory connection: the same services and the same session as in a cluster.
-// How the two are wired, where their files lie and how much memory they get is
-// decided here; what they do is not.
+// Package embedded runs a coordinator and a worker in this process. They use the same services and
+// the same session as in a cluster, over an in-memory connection. The package decides how the two
+// are wired, where their files are, and how much memory they get; it doesn't decide what they do.
 package embedded
 
 import (
@@ -18,6 +17,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command"
@@ -27,10 +27,10 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// The in-memory connection: what lies in it at once, in bytes, for each
-// direction, and what a stream may send before the other side has read it.
 const (
-	pipeBytes   = 256 << 10
+	// pipeBytes is the buffer of the in-memory connection, in each direction.
+	pipeBytes = 256 << 10
+	// windowBytes is gRPC's flow-control window.
 	windowBytes = 4 << 20
 )
 
@@ -41,59 +41,61 @@ const (
 	maxStoreMemory = 16 << 20
 )
 
-// Config says what the worker may use.
+// Config configures a Cluster.
 type Config struct {
 	// Slots is how many batches run at once.
 	Slots int
-	// MemoryBytes is what all of them together may use.
+	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
 	// Folder holds temporary files, and outputs that don't fit in memory. It must
-	// exist, and is the caller's.
+	// exist, and the caller removes it.
 	Folder string
-	// Store keeps the job, so that another process can go on with it: it holds nothing
-	// else. When nil, jobs end with this one.
+	// Store keeps the job, so that another process can continue it. It must hold nothing
+	// else. If it is nil, jobs end with this process.
 	Store store.Store
-	// Resumable has queries split into batches even where one batch is faster, so that a store keeps progress.
+	// Resumable splits queries into batches even where one batch is faster, so that a store keeps progress.
 	Resumable bool
-	// Labels are the worker's: it stands for a whole fleet.
+	// Labels are the worker's labels. They should include all that the job requires.
 	Labels map[string]string
-	// Console is where jobs that never end read and write; nil for none.
+	// Console is the standard input and output for streams; may be nil.
 	Console *agent.Console
-	// Functions are the binary's own.
+	// ProgramOutput receives the standard error of programs as they write it; may be nil.
+	ProgramOutput func(*pb.LogEntry)
+	// Functions are the Go functions in the binary.
 	Functions *function.Registry
-	// WarmSQL says that a query is expected.
+	// WarmSQL starts the SQL engine at once, because a query is expected.
 	WarmSQL bool
 	// Force chooses how queries are divided. It is nil except in tests.
 	Force *derive.Force
-	// Version is the program's.
+	// Version is the version of the binary.
 	Version string
-	// Logger takes what coordinator and worker have to say.
+	// Logger receives the logs of the coordinator and the worker.
 	Logger *slog.Logger
 }
 
 // Cluster is a running coordinator with its one worker.
 type Cluster struct {
-	// Client leads to the coordinator.
+	// Client is connected to the coordinator.
 	Client *api.Client
 
 	listener *bufconn.Listener
 	server   *grpc.Server
 	alive    context.Context
-	end      context.CancelCauseFunc
+	cancel   context.CancelCauseFunc
 	leads    chan struct{} // closed once the coordinator leads
-	ended    chan error    // one for each of parts
-	parts    int
+	ended    chan error    // receives each part's result
+	parts    int           // the number of goroutines that start has started
 }
 
-// errClosed ends what Close stops.
+// errClosed is the cause with which Close cancels the cluster.
 var errClosed = errors.New("the embedded cluster is closed")
 
-// Alive ends when Close is called, or when a part has ended by itself, which is
-// the cause then: nothing goes on without it.
+// Alive returns a context that ends when the cluster stops. Its cause says why: Close or Cancel was
+// called, or the coordinator or the worker has failed.
 func (c *Cluster) Alive() context.Context { return c.alive }
 
-// Wait waits until jobs are taken: until an earlier process that had this store is
-// known to be dead.
+// Wait waits until the coordinator accepts jobs. With a store, it must first take over the log of
+// an earlier process.
 func (c *Cluster) Wait(ctx context.Context) error {
 	select {
 	case <-c.leads:
@@ -105,39 +107,39 @@ func (c *Cluster) Wait(ctx context.Context) error {
 	}
 }
 
-// End ends what Alive is about, for a reason. Close is still to be called.
-func (c *Cluster) End(why error) { c.end(why) }
+// Cancel cancels the context that Alive returns. The caller must still call Close.
+func (c *Cluster) Cancel(cause error) { c.cancel(cause) }
 
-// Start starts both. They run until Close.
+// Start starts the coordinator and the worker. They run until Close.
 func Start(config Config) (*Cluster, error) {
 	c := &Cluster{listener: bufconn.Listen(pipeBytes), leads: make(chan struct{}), ended: make(chan error, 3)}
-	c.alive, c.end = context.WithCancelCause(context.Background())
-	bossConfig := coordinator.Config{Logger: config.Logger, LoneWorker: true}
+	c.alive, c.cancel = context.WithCancelCause(context.Background())
+	coordinatorConfig := coordinator.Config{Logger: config.Logger, LoneWorker: true}
 	if config.Store != nil {
-		c.last(&bossConfig)
+		c.persist(&coordinatorConfig)
 	} else {
 		close(c.leads)
-		if err := spill(&config); err != nil {
+		if err := addScratchStore(&config); err != nil {
 			return nil, err
 		}
 	}
-	bossConfig.Store = config.Store
-	boss, err := coordinator.New(bossConfig)
+	coordinatorConfig.Store = config.Store
+	coord, err := coordinator.New(coordinatorConfig)
 	if err != nil {
 		return nil, err
 	}
-	c.server = grpc.NewServer(boss.ServerOptions()...)
-	boss.Register(c.server)
-	c.run("coordinator", func() error { return boss.Run(c.alive) })
-	c.run("server", func() error { return c.server.Serve(c.listener) })
-	if err := c.join(config, !bossConfig.Lasting); err != nil {
+	c.server = grpc.NewServer(coord.ServerOptions()...)
+	coord.Register(c.server)
+	c.start("coordinator", func() error { return coord.Run(c.alive) })
+	c.start("server", func() error { return c.server.Serve(c.listener) })
+	if err := c.join(config, !coordinatorConfig.Lasting); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	return c, nil
 }
 
-// spill gives a cluster a store that ends with it.
-func spill(config *Config) error {
+// addScratchStore gives a cluster a temporary store: memory first, and then a folder.
+func addScratchStore(config *Config) error {
 	folder, err := store.OpenScratch(filepath.Join(config.Folder, "store"))
 	if err == nil {
 		config.Store = store.NewSpill(min(config.MemoryBytes/storeShare, maxStoreMemory), folder)
@@ -145,43 +147,42 @@ func spill(config *Config) error {
 	return err
 }
 
-// last has the coordinator keep its jobs, for as long as no other process goes on
-// with them.
-func (c *Cluster) last(boss *coordinator.Config) {
-	boss.Lasting, boss.Address = true, "run-"+rand.Text()
-	boss.Leads = func(term uint64, _ gossip.LogName) {
+// persist makes the coordinator keep its log in the store. The cluster stops if another process
+// takes that log over.
+func (c *Cluster) persist(config *coordinator.Config) {
+	config.Lasting, config.Address = true, "run-"+rand.Text()
+	config.Leads = func(term uint64, _ gossip.LogName) {
 		if term == 0 {
-			c.end(errTaken)
+			c.cancel(ErrTakenOver)
 		} else {
 			close(c.leads)
 		}
 	}
 }
 
-// errTaken ends a cluster whose store another process works with.
-var errTaken = errors.New("another process started the same job and has taken it over")
+// ErrTakenOver is the cause of Alive if another process has taken over the store.
+var ErrTakenOver = errors.New("another process started the same job and has taken it over")
 
-// join makes the worker and the client, each with a connection of its own, so
-// that a result never stands in a lease's way. The worker is alone if no other
-// process can go on with its jobs.
+// join creates the worker and the client. Each has its own connection, so that a large result
+// never delays a lease. alone means that no other process can continue the worker's jobs.
 func (c *Cluster) join(config Config, alone bool) error {
 	forClient, err := c.dial()
 	if err != nil {
 		return err
 	}
 	c.Client = api.NewClient(forClient)
-	hand, err := agent.New(agent.Config{
+	worker, err := agent.New(agent.Config{
 		Alone: alone, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
 		Name: "embedded", Slots: config.Slots,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
-		Console: config.Console, Force: config.Force,
+		Console: config.Console, ProgramOutput: config.ProgramOutput, Force: config.Force,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
 	})
 	if err != nil {
 		return err
 	}
-	c.run("worker", func() error { return hand.Run(c.alive) })
+	c.start("worker", func() error { return worker.Run(c.alive) })
 	return nil
 }
 
@@ -198,47 +199,47 @@ func (c *Cluster) dial() (*grpc.ClientConn, error) {
 	)
 }
 
-// run runs a part. One that ends before Close takes the others with it.
-func (c *Cluster) run(name string, part func() error) {
+// start runs a part of the cluster in a goroutine. When any part ends, the whole cluster stops.
+func (c *Cluster) start(name string, part func() error) {
 	c.parts++
 	go func() {
 		err := part()
-		c.end(fmt.Errorf("the embedded %s has ended: %w", name, err))
+		c.cancel(fmt.Errorf("the embedded %s has ended: %w", name, err))
 		c.ended <- err
 	}()
 }
 
-// Close stops everything at once, and returns when all of it has ended. The
-// error is why a part had ended before.
+// Close stops the cluster, and waits for its goroutines. It returns the errors of the parts that
+// had failed earlier.
 func (c *Cluster) Close() error {
-	c.end(errClosed)
+	c.cancel(errClosed)
 	if c.Client != nil {
-		c.Client.Close() // what it says of streams that end is what was asked for
+		c.Client.Close() // its error would only report the interrupted streams
 	}
 	c.server.Stop()
 	var faults []error
 	for range c.parts {
-		faults = append(faults, besidesStop(<-c.ended))
+		faults = append(faults, withoutShutdown(<-c.ended))
 	}
 	return errors.Join(faults...)
 }
 
-// besidesStop is what there is in an error but that Close was called.
-func besidesStop(err error) error {
+// withoutShutdown removes the errors that Close causes.
+func withoutShutdown(err error) error {
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
 		var left []error
 		for _, e := range joined.Unwrap() {
-			left = append(left, besidesStop(e))
+			left = append(left, withoutShutdown(e))
 		}
 		return errors.Join(left...)
 	}
-	if stopped(err) {
+	if isShutdown(err) {
 		return nil
 	}
 	return err
 }
 
-// stopped says whether err is only that Close was called.
-func stopped(err error) bool {
+// isShutdown reports whether Close has caused an error.
+func isShutdown(err error) bool {
 	return errors.Is(err, errClosed) || errors.Is(err, context.Canceled) || errors.Is(err, grpc.ErrServerStopped)
 }

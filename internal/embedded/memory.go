@@ -9,23 +9,22 @@ import (
 	"strings"
 )
 
-// The worker's memory when nobody says: so much of what is free, and no more
-// than keeps a job, with all that the process needs besides, under 1 GiB.
+// A worker's default memory is a share of the free memory. For a local run it has a maximum, which
+// keeps the whole process under 1 GiB.
 const (
 	memoryShare      = 0.7
 	maxDefaultMemory = 768 << 20
 	minDefaultMemory = 64 << 20
 )
 
-// DefaultMemory is what the worker of a single job may use, in bytes, when nobody
-// says: as FreeMemory, but at most 768 MiB.
+// DefaultMemory returns the default memory limit of a local run, in bytes. It is FreeMemory, but at
+// most 768 MiB.
 func DefaultMemory() int64 { return min(FreeMemory(), maxDefaultMemory) }
 
-// FreeMemory is what a worker of a cluster may use, in bytes, when nobody says:
-// 70 % of what the control group and the machine leave in whole MiB, at least 64
-// of them.
+// FreeMemory returns the default memory limit of a cluster's worker, in bytes. It is 70 % of the
+// memory that is free on the machine and in the control group, in whole MiB, and at least 64 MiB.
 func FreeMemory() int64 {
-	free := min(groupMemory("/proc/self/cgroup", "/sys/fs/cgroup"), freeMemory("/proc/meminfo"))
+	free := min(groupMemory("/proc/self/cgroup", "/sys/fs/cgroup"), availableMemory("/proc/meminfo"))
 	return int64(max(float64(free)*memoryShare, minDefaultMemory)) &^ (1<<20 - 1)
 }
 
@@ -42,7 +41,7 @@ func groupMemory(self, root string) int64 {
 		return left
 	}
 	for dir := filepath.Join(root, group); len(dir) >= len(root); dir = filepath.Dir(dir) {
-		limit, used := number(filepath.Join(dir, "memory.max")), number(filepath.Join(dir, "memory.current"))
+		limit, used := readNumber(filepath.Join(dir, "memory.max")), readNumber(filepath.Join(dir, "memory.current"))
 		if limit >= 0 {
 			left = min(left, max(limit-max(used, 0), 0))
 		}
@@ -50,8 +49,8 @@ func groupMemory(self, root string) int64 {
 	return left
 }
 
-// number reads a file that holds one; -1 when it is absent or says "max".
-func number(path string) int64 {
+// readNumber reads a file that holds a number. It returns -1 if the file is missing or says "max".
+func readNumber(path string) int64 {
 	data, err := os.ReadFile(path)
 	if err != nil {
 		return -1
@@ -63,8 +62,8 @@ func number(path string) int64 {
 	return n
 }
 
-// freeMemory is what the machine could give without swapping.
-func freeMemory(path string) int64 {
+// availableMemory returns the bytes that the machine can allocate without swapping.
+func availableMemory(path string) int64 {
 	file, err := os.Open(path)
 	if err != nil {
 		return math.MaxInt64

@@ -2,12 +2,15 @@ package main
 
 import (
 	"bufio"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strconv"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // The input has totalRecords records, of which badRecordCount are bad. These are valid CSV, and fail only when
@@ -82,8 +85,9 @@ func (c *cluster) runBad(file string, command, processor []string) (m measured, 
 		return m, 0, err
 	}
 	text, err := os.ReadFile(stats)
-	var counters struct{ Retries int }
-	return m, counters.Retries, errors.Join(err, json.Unmarshal(text, &counters))
+	summary := &pb.Summary{}
+	err = errors.Join(err, protojson.Unmarshal(text, summary))
+	return m, int(summary.GetJob().GetStats().GetRetries()), err
 }
 
 func (b *bench) badFiles() (string, error) {

@@ -9,17 +9,17 @@ import (
 	"runtime/debug"
 )
 
-// The garbage, in percent of the live heap, at which it is collected.
+// These are values of GOGC: the growth of the heap, in percent, that starts a garbage collection.
 const (
-	// firstGC applies to the least heap of 4 MiB.
+	// firstGC applies until the first collection. It multiplies Go's minimum heap of 4 MiB.
 	firstGC = 800
-	// runGC is above Go's usual 100, which would take a tenth of the time of many small batches, and
-	// make results older.
+	// runGC applies afterwards. With Go's default of 100, collections would take a tenth of the time
+	// of a job with small batches, and would delay a stream's results.
 	runGC = 200
 )
 
-// DelayCollection puts the first garbage collection off until the heap has some 32 MiB: a small job ends
-// before. It does nothing if GOGC is set.
+// DelayCollection postpones the first garbage collection until the heap has about 32 MiB, which a small
+// job never reaches. It does nothing if GOGC is set.
 func DelayCollection() {
 	if os.Getenv("GOGC") != "" {
 		return

@@ -4,16 +4,10 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
-	"strings"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/runner"
 )
-
-// ResultPrefix starts an input path that names the result of an earlier job, as in job:k3x9a-7.
-const ResultPrefix = "job:"
-
-// IsResult reports whether an input path names the result of an earlier job.
-func IsResult(path string) bool { return strings.HasPrefix(path, ResultPrefix) }
 
 // readerCall matches a call of a SQL function that reads files, such as read_csv.
 var readerCall = regexp.MustCompile(`(?i)\b(read_\w+|parquet_scan)\s*\(`)
@@ -21,7 +15,7 @@ var readerCall = regexp.MustCompile(`(?i)\b(read_\w+|parquet_scan)\s*\(`)
 // noInputHint explains why a query without input files has nothing to read, and how to fix it.
 func noInputHint(query string) string {
 	refs := api.TableRefs(query)
-	if i := slices.IndexFunc(refs, func(r api.TableRef) bool { return IsResult(r.Name) }); i >= 0 {
+	if i := slices.IndexFunc(refs, func(r api.TableRef) bool { return runner.IsResult(r.Name) }); i >= 0 {
 		return fmt.Sprintf("a query can't name the result %s: give it to millrace submit as the input and write FROM input, "+
 			"or add --table NAME=%[1]s and write FROM NAME", refs[i].Name)
 	}

@@ -3,7 +3,6 @@ package jobflags
 import (
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 
@@ -165,41 +164,5 @@ func TestQueriesWithoutAnInputSayWhatToWrite(t *testing.T) {
 		if got := noInputHint(query); !strings.Contains(got, want) {
 			t.Errorf("%s: %s", query, got)
 		}
-	}
-}
-
-func TestLocalImports(t *testing.T) {
-	folder := t.TempDir()
-	for name, text := range map[string]string{
-		"main.py":              "import os, first as f, second.part\nfrom json import dumps\nif True:\n\tfrom third import (\n\t\tone)\n# import unused\n",
-		"first.py":             "import main, fourth\n",
-		"second/__init__.py":   "",
-		"second/part.py":       "from fifth import x",
-		"second/words.txt":     "data",
-		"second/__pycache__/x": "no source",
-		"third.py":             "",
-		"fourth.py":            "import first",
-		"fifth.py":             "",
-		"unused.py":            "",
-		"script.sh":            "import first",
-	} {
-		path := filepath.Join(folder, name)
-		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	var got []string
-	for _, path := range LocalImports(filepath.Join(folder, "main.py")) {
-		got = append(got, strings.TrimPrefix(path, folder+"/"))
-	}
-	slices.Sort(got)
-	if want := "fifth.py first.py fourth.py second/__init__.py second/part.py second/words.txt third.py"; strings.Join(got, " ") != want {
-		t.Errorf("got %q", got)
-	}
-	if got := LocalImports(filepath.Join(folder, "script.sh")); got != nil {
-		t.Errorf("a shell script imports %q", got)
 	}
 }

@@ -11,13 +11,11 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/runner/output"
 )
 
 // Stdout is the value of --output that means standard output.
 const Stdout = "-"
-
-// UnsupportedCompressions lists the extensions of compressed files that Millrace can't write.
-var UnsupportedCompressions = []string{".bz2", ".xz", ".lz4", ".zip"}
 
 // isFileName reports whether a value of --output names a file and not a folder.
 func isFileName(path string) bool {
@@ -29,7 +27,7 @@ func isFileName(path string) bool {
 	}
 	_, uncompressed := api.CompressionOf(path)
 	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED ||
-		slices.Contains(UnsupportedCompressions, filepath.Ext(path))
+		slices.Contains(output.UnsupportedCompressions, filepath.Ext(path))
 }
 
 // resolveOutput handles an --output that names a single file or standard output. The client writes

@@ -1,0 +1,59 @@
+package cli
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/runner"
+)
+
+const resultLong = `Wait for a job to finish, then print its result or save it to a file. You can
+read the result again as long as the job is kept.
+
+Records are printed as a table on a terminal, and as CSV in a pipe. A program's
+output is passed on unchanged. If the job was submitted with the output format
+lines, csv or json, its result is available in that format only.
+
+The exit status is 1 if the job failed, was cancelled or set records aside.`
+
+func (a *app) resultCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "result ID", Short: "Print or save a job's result", Long: resultLong,
+		Example: `  millrace result k3x9a-7
+  millrace result k3x9a-7 -o result.parquet`,
+		Args: exactlyOne(whichJob),
+	}
+	o := &reportOptions{}
+	addFormatFlag(cmd, &o.format)
+	cmd.Flags().StringVarP(&o.file, outputFlag, "o", "", "write the result to this `file`, in the format of its extension")
+	cmd.Flags().BoolVar(&o.overwrite, "overwrite", false, "replace the output file if it exists")
+	a.addReportFlags(cmd, o)
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		if o.file == jobflags.Stdout {
+			o.file = ""
+		}
+		return a.result(ctx, conn, args[0], o)
+	})
+}
+
+// result waits for a job and writes its result. It prints a summary only if it had to wait.
+func (a *app) result(ctx context.Context, conn *connection, id string, o *reportOptions) error {
+	r, err := a.newReporter(ctx, conn, nil, o)
+	if err != nil {
+		return err
+	}
+	defer r.close()
+	if err := r.openOutput(); err != nil {
+		return err
+	}
+	return r.finish(runner.Follow(ctx, conn.Client, id, r.runnerOptions()), func() error {
+		if api.Ended(r.first.GetState()) {
+			r.printProblems()
+			return nil
+		}
+		return r.printOutcome()
+	})
+}

@@ -1,0 +1,90 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/runner"
+	"github.com/millrace/millrace/internal/view"
+)
+
+const retryLong = `Continue a job that failed, was cancelled, or set records aside. Only failed,
+set-aside and unfinished work runs again. The job keeps its ID, and you can
+retry it as long as it is kept (submit --keep).
+
+The retry uses the original queries, Python modules and uploaded files, but the
+programs that are on the workers now. Unread input files must be unchanged.
+
+If the job already wrote its output folder, retried records go to a new folder:
+FOLDER-retry-1, then FOLDER-retry-2. If the job combines batches, as a group or
+a sort does, that folder gets the whole result. If the job was submitted with
+-o FILE, save the new result with millrace result ID -o FILE.
+
+The command waits for the job. The exit status is 1 if the job fails or sets
+records aside again.`
+
+func (a *app) retryCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "retry ID", Short: "Continue a job that failed, was cancelled or set records aside", Long: retryLong,
+		Example: "  millrace retry k3x9a-7 && millrace result k3x9a-7\n  millrace retry --no-wait k3x9a-7",
+		Args:    exactlyOne(whichJob),
+	}
+	o := &reportOptions{}
+	noWait := cmd.Flags().Bool("no-wait", false, "do not wait for the job")
+	a.addReportFlags(cmd, o)
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		if *noWait && o.deadLetters != "" {
+			return usage("--dead-letters doesn't work with --no-wait; read the bad records later with millrace dead")
+		}
+		r, err := a.newReporter(ctx, conn, nil, o)
+		if err != nil {
+			return err
+		}
+		defer r.close()
+		err = r.finish(runner.Retry(ctx, conn.Client, args[0], !*noWait, r.runnerOptions()), func() error { return a.printRetried(r) })
+		if err != nil || !*noWait {
+			return err
+		}
+		return a.printRetryStarted(r.summary)
+	})
+}
+
+// printRetryStarted prints the answer of `retry --no-wait`.
+func (a *app) printRetryStarted(summary *pb.Summary) error {
+	id, records := summary.GetJob().GetId(), summary.GetRetry().GetRecords()
+	switch {
+	case a.json:
+		return a.printJSONLine(summary)
+	case records == 0:
+		return a.print("%s continues: millrace watch %[1]s\n", id)
+	}
+	return a.print("%s is retrying %s: millrace watch %[1]s\n", id, view.Count(records, "record", "records"))
+}
+
+// printRetried prints the outcome of a retry.
+func (a *app) printRetried(r *reporter) error {
+	job, retry := r.summary.GetJob(), r.summary.GetRetry()
+	switch {
+	case a.json:
+		return a.printJSONLine(r.summary)
+	case retry.GetRecords() == 0: // the job had failed or was cancelled, so it is reported like a new job
+		err := r.printOutcome()
+		if job.GetState() == pb.JobState_JOB_STATE_DONE && job.GetKept() && !r.options.quiet {
+			fmt.Fprintf(a.stderr, "for the result, run: millrace result %s [-o FILE]\n", job.GetId())
+		}
+		return err
+	case job.GetFailure() != nil:
+		view.WriteFailure(a.stderr, "the retry", job.GetFailure(), jobflags.WithFlagNames)
+		fmt.Fprintf(a.stderr, "millrace: job %s is unchanged and still has its bad records\n", job.GetId())
+		return nil
+	}
+	err := a.print("%s\n", view.RetrySummary(r.summary))
+	if retry.GetSucceeded() < retry.GetRecords() {
+		view.WriteSetAside(a.stderr, job.GetStats(), r.lettersHint())
+	}
+	return err
+}

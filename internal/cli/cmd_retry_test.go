@@ -1,0 +1,261 @@
+package cli
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store/storetest"
+)
+
+// picky is a program that fails on the lines that the file "broken" in its folder lists.
+const picky = `lines=$(cat; echo .)
+if printf %s "${lines%.}" | grep -q -F -f "$(dirname "$0")/broken"; then echo 'it breaks' >&2; exit 3; fi
+printf %s "${lines%.}"
+`
+
+// numbers returns n numbered lines.
+func numbers(n int) string {
+	var b strings.Builder
+	for i := range n {
+		fmt.Fprintf(&b, "n%04d\n", i)
+	}
+	return b.String()
+}
+
+// breaking returns a cluster with an input of 400 lines. picky fails on two of them.
+func breaking(t *testing.T, args ...string) *cluster {
+	c := place(t, map[string]string{
+		"a.txt": numbers(400), "broken": "n0123\nn0321\n", "picky.sh": picky,
+	}).cluster(args...)
+	c.worker("w1")
+	return c
+}
+
+// submitPicky runs picky on the input, and waits until the job is done. Failing lines are set aside.
+func (c *cluster) submitPicky(args ...string) string {
+	c.Helper()
+	id := c.submit(append([]string{"--max-bad", "9", "--retries", "0", "--command", "/bin/sh " + filepath.Join(c.dir, "picky.sh"), "?.txt"}, args...)...)
+	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
+	return id
+}
+
+// A retried record that succeeds appears at its place in the result. One that fails again can be
+// retried again.
+func TestRetriedRecordsTakeTheirPlaces(t *testing.T) {
+	c := breaking(t)
+	id := c.submitPicky()
+	c.write("broken", "n0321\n")
+	c.want(c.ask("retry", id), 1, "2 records were retried: 1 succeeded, 1 set aside again; for the full result, run: millrace result "+id+"\n", "1 bad record was set aside", "n0321")
+	c.want(c.ask("result", id), 1, strings.Replace(numbers(400), "n0321\n", "", 1), "1 bad record was set aside")
+	c.write("broken", "none\n")
+	summary := &pb.Summary{}
+	c.decode(c.output(c.ask("retry", "--json", id)), summary)
+	if retry := summary.GetRetry(); summary.GetJob().GetId() != id || retry.GetRecords() != 1 || retry.GetSucceeded() != 1 {
+		t.Errorf("the summary is %v", summary)
+	}
+	c.want(c.ask("result", id), 0, numbers(400))
+	c.want(c.ask("retry", id), 1, "", "all records that job "+id+" had set aside were tried again")
+	c.want(c.ask("watch", id), 0, "", "done in")
+}
+
+// An aggregate includes the retried records, even after a restart of the coordinator.
+func TestRetriedRecordsAreAddedUp(t *testing.T) {
+	needSQL(t)
+	ports, err := storetest.FreePorts(2) // fixed ports, for the restart
+	if err != nil {
+		t.Fatal(err)
+	}
+	c := breaking(t, "--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
+	c.write("sum.yaml", "source: {files: [a.txt]}\nlimits: {max_bad: 9}\nretries: 0\nstages:\n"+
+		"  - command: /bin/sh "+filepath.Join(c.dir, "picky.sh")+"\n  - sql: SELECT count(*) AS n, max(line) AS last FROM input\n")
+	id := c.submit("sum.yaml", "--output-format", "csv")
+	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
+	c.want(c.ask("result", id), 1, "n,last\n398,n0399\n", "2 bad records were set aside")
+	c.write("broken", "none\n")
+	c.restart("--store", "jobs")
+	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; for the full result, run: millrace result "+id+"\n")
+	c.want(c.ask("result", id), 0, "n,last\n400,n0399\n")
+}
+
+// restart stops the coordinator, and starts a new one on the same ports.
+func (c *cluster) restart(args ...string) {
+	c.Helper()
+	at, gossip := c.coordinator.told["listen"], c.coordinator.told["gossip"]
+	c.coordinator.signal(syscall.SIGTERM)
+	if got := c.coordinator.wait(); got.status != 0 {
+		c.Fatalf("the coordinator ends with %+v", got)
+	}
+	c.coordinator = c.serve(append([]string{"coordinator", "--listen", at, "--gossip", gossip}, args...)...)
+}
+
+// A retry leaves committed files unchanged. Each retry writes to a new folder beside them.
+func TestRetriedRecordsGetAFolderOfTheirOwn(t *testing.T) {
+	c := breaking(t)
+	id := c.submitPicky("--output", "out")
+	c.write("broken", "n0321\n")
+	c.write("0.txt", "it has come since\n")
+	first, second := filepath.Join(c.dir, "out-retry-1"), filepath.Join(c.dir, "out-retry-2")
+	c.want(c.ask("retry", id), 1, "2 records were retried: 1 succeeded, 1 set aside again; their output is in "+first+"\n")
+	c.write("broken", "none\n")
+	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+second+"\n")
+	for folder, want := range map[string]string{
+		filepath.Join(c.dir, "out"): strings.NewReplacer("n0123\n", "", "n0321\n", "").Replace(numbers(400)),
+		first:                       "n0123\n",
+		second:                      "n0321\n",
+	} {
+		if got := c.parts(folder); got != want {
+			t.Errorf("%s has %q", folder, got)
+		}
+	}
+}
+
+// parts returns the concatenated files of an output folder.
+func (c *cluster) parts(folder string) string {
+	c.Helper()
+	names, err := filepath.Glob(filepath.Join(folder, "part-*"))
+	if err != nil {
+		c.Fatal(err)
+	}
+	var all strings.Builder
+	for _, name := range names {
+		text, err := os.ReadFile(name)
+		if err != nil {
+			c.Fatal(err)
+		}
+		all.Write(text)
+	}
+	return all.String()
+}
+
+// A retry that fails changes nothing, and says why.
+func TestARetryThatFailsChangesNothing(t *testing.T) {
+	c := breaking(t)
+	id := c.submitPicky()
+	before := c.ask("result", id)
+	if err := os.Remove(filepath.Join(c.dir, "a.txt")); err != nil {
+		t.Fatal(err)
+	}
+	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt", "is unchanged")
+	c.want(c.ask("result", id), 1, before.stdout, "2 bad records were set aside")
+	if got := c.ask("get", id); !strings.Contains(got.stdout, "done") || !strings.Contains(got.stdout, "the result is unchanged") {
+		t.Errorf("it is told as %+v", got)
+	}
+	c.write("a.txt", numbers(400)) // a rewritten file counts as a different file
+	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt")
+}
+
+// The error says why a job has nothing to retry.
+func TestNothingToRetry(t *testing.T) {
+	c := ofBooks(t)
+	id := c.submit("--command", "cat", "books/a.txt")
+	c.ask("watch", "-q", id)
+	c.want(c.ask("retry", id), 1, "", "has set no record aside")
+	failed := c.submit("--command", "false", "--retries", "0", "--keep", "0", "--output", "out", "books/a.txt")
+	c.ask("watch", "-q", failed)
+	c.want(c.ask("retry", failed), 1, "", "has kept no results")
+	c.want(c.ask("retry", "nonsense"), 1, "", "nonsense")
+}
+
+// logging is a program that notes each run, and fails on 3.txt until the file "fixed" exists.
+func logging(dir string) []string {
+	return []string{"--retries", "0", "--max-concurrency", "1", "--shell", "--command",
+		"cd '" + dir + "'; x=$(cat); echo $x >>ran; [ \"$(echo $x)\" != 'c d' -o -e fixed ] && echo $x", "?.txt"}
+}
+
+var fourFiles = map[string]string{"1.txt": "a\n", "2.txt": "b\n", "3.txt": "c\nd\n", "4.txt": "e\n"}
+
+// wantRuns checks that only the failed file ran twice, and whole.
+func wantRuns(t *testing.T, dir string) {
+	t.Helper()
+	if ran, err := os.ReadFile(filepath.Join(dir, "ran")); string(ran) != "a\nb\nc d\nc d\ne\n" {
+		t.Errorf("the program ran on %q (%v)", ran, err)
+	}
+}
+
+// A failed job keeps its uploads and its finished output files, also across a restart.
+func TestAFailedJobContinues(t *testing.T) {
+	ports, err := storetest.FreePorts(2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	c := place(t, fourFiles).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
+	c.worker("w1")
+	id := c.submit(append(logging(c.dir), "--upload", "--output", "out")...)
+	c.want(c.ask("watch", id), 1, "", "millrace retry "+id)
+	c.restart("--store", "jobs")
+	c.write("fixed", "")
+	c.want(c.ask("retry", id), 0, "", "done in")
+	if got := c.parts(filepath.Join(c.dir, "out")); got != "a\nb\nc d\ne\n" {
+		t.Errorf("the result is %q", got)
+	}
+	wantRuns(t, c.dir)
+}
+
+// A retry never reads a changed file by an old plan.
+func TestRetryWithChangedInput(t *testing.T) {
+	c := place(t, fourFiles).cluster()
+	c.worker("w1")
+	args := logging(c.dir)
+	some, none := c.submit(args...), c.submit(append(args[:len(args)-1], "3.txt", "--output", "out")...)
+	c.want(c.ask("watch", some), 1, "", "millrace retry")
+	c.want(c.ask("watch", none), 1, "", "millrace retry")
+	c.write("3.txt", "changed\n")
+	c.want(c.ask("retry", some), 1, "", "3.txt has changed")
+	c.want(c.ask("retry", none), 0, "", "done in") // no batch had finished: it is planned again
+	if got := c.parts(filepath.Join(c.dir, "out")); got != "changed\n" {
+		t.Errorf("the result is %q", got)
+	}
+}
+
+func TestRunContinuesAfterAFailure(t *testing.T) {
+	for want, more := range map[string][]string{"a\nb\nc d\ne\n": nil, "": {"--output", "out"}} {
+		t.Run(fmt.Sprint(len(more)), func(t *testing.T) {
+			w := place(t, fourFiles)
+			args := append(append([]string{"run", "--store", "store"}, logging(w.dir)...), more...)
+			w.want(w.run("", args...), 1, "", "run the same command again")
+			w.write("fixed", "")
+			w.want(w.run("", args...), 0, want, "2 batches are done")
+			wantRuns(t, w.dir)
+			if left, _ := filepath.Glob(filepath.Join(w.dir, "store", "runs", "*")); len(left) > 0 {
+				t.Errorf("left in the store: %v", left)
+			}
+		})
+	}
+}
+
+// A failed job that is kept for a retry blocks neither its output folder nor its key.
+func TestRunReplacesAFailedJob(t *testing.T) {
+	w := place(t, map[string]string{"1.txt": "a\n", "2.txt": "b\n"})
+	const onlyA = `sh -c "grep a || exit 3"`
+	run := func(status int, stdout, stderr, command string, more ...string) {
+		t.Helper()
+		args := []string{"run", "--store", "store", "--slots", "1", "--retries", "0", "--command", command, "?.txt"}
+		w.want(w.run("", append(args, more...)...), status, stdout, stderr)
+	}
+	run(1, "", "same command again", onlyA, "--key", "k")
+	run(1, "", "the input is that of the first run", onlyA, "--key", "k")
+	run(0, "a\nb\n", "starting anew", "cat", "--key", "k")
+
+	if err := os.Mkdir(filepath.Join(w.dir, "out"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	run(1, "", "same command again", onlyA, "--output", "out")
+	w.write("2.txt", "aa\n")
+	run(0, "", "starting anew", onlyA, "--output", "out")
+	if left, _ := filepath.Glob(filepath.Join(w.dir, "store", "runs", "*")); len(left) > 0 {
+		t.Errorf("left in the store: %v", left)
+	}
+}
+
+func TestRunRetriesSetAsideRecords(t *testing.T) {
+	w := place(t, map[string]string{"a.txt": numbers(2), "broken": "n0000\n", "picky.sh": picky})
+	args := []string{"run", "--store", "store", "--max-bad", "1", "--retries", "0", "--command", "/bin/sh " + filepath.Join(w.dir, "picky.sh"), "a.txt"}
+	w.want(w.run("", args...), 1, "n0001\n", "1 bad record was set aside")
+	w.write("broken", "n0001\n") // this record has succeeded, so it doesn't run again
+	w.want(w.run("", args...), 0, numbers(2), "continuing")
+}

@@ -1,0 +1,205 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"os"
+	"runtime"
+	"runtime/debug"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/early"
+	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/runner"
+	"github.com/millrace/millrace/internal/view"
+)
+
+const runName = "run"
+
+const runLong = `Run a job on all cores of this machine. The input is files, folders, patterns
+(** matches subfolders), or - for standard input. Files are read in the order
+given, and a pattern's matches in name order.
+
+Choose one way to process the input:
+  --sql       A DuckDB query over the table input. Plain text has one column,
+              line. CSV without a header has column0, column1 and so on. You can
+              also select filename. A query can name its files itself, as in
+              FROM 'orders/*.parquet' JOIN 'users.csv', and then needs no input.
+  --command   A program that runs for each file or batch. Quotes work as in a
+              shell, but pipes and variables need --shell.
+  --python    A Python function that gets each record as a dict (a str for plain
+              text). It returns a record or None, or yields several records.
+  --function  A Go function that is compiled into this binary.
+
+The result goes to standard output unless you use -o. Records are printed as a
+table on a terminal, and as CSV in a pipe. A program's output is passed on
+unchanged. Progress and errors go to standard error.
+
+With a job file, flags override its settings, and files named after it replace
+its input. All relative paths start at the working directory.`
+
+const runExample = `  # Count requests by status
+  millrace run 'logs/*.csv' --sql \
+    'SELECT status, count(*) AS n FROM input GROUP BY status ORDER BY n DESC'
+
+  # Combine many CSV files into one Parquet file
+  millrace run --sql 'SELECT * FROM input' 'logs/*.csv' -o logs.parquet
+
+  # Join the input with another file
+  millrace run 'logs/*.csv' --table users=users.csv \
+    --sql 'SELECT * FROM input JOIN users USING (user_id)'
+
+  # Count the words in each file, four files at a time
+  millrace run --slots 4 --command 'wc -w' 'books/**/*.txt'
+
+  # Write one output file per input file
+  millrace run --shell --command 'sort | uniq -c' 'books/**/*.txt' \
+    -o counts/ --output-name '{dir}/{stem}.txt'
+
+  # Search standard input; grep exits with 1 if nothing matches
+  cat big.log |
+    millrace run --command 'grep ERROR' --ok-exit 0,1 --batch-bytes 16MB -
+
+  # Call a Python function for each record, and allow 10 bad records
+  millrace run --python clean.py:parse --max-bad 10 'logs/*.csv'
+
+  # Count requests per minute in a growing log
+  millrace run access.csv --follow --sql "SELECT count(*) AS n,
+    time_bucket(INTERVAL '1 minute', ts) AS minute FROM input GROUP BY minute"
+
+  # Run a job file; after a failure, the same command continues it
+  millrace run job.yaml --store state`
+
+func (a *app) runCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: runName + " [job.yaml] [file, folder or pattern…]", Short: "Run a job on this machine",
+		Long: runLong, Example: runExample,
+	}
+	job, o := a.addJobFlags(cmd), addRunFlags(cmd)
+	groupFlags(cmd, runGroups)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if err := job.parse(args); err != nil {
+			return err
+		}
+		return a.run(cmd.Context(), job, o)
+	}
+	return cmd
+}
+
+// runOptions are the flags that only `run` has.
+type runOptions struct{ runner.Local }
+
+func addRunFlags(cmd *cobra.Command) *runOptions {
+	o, f := &runOptions{}, settings.Flags{FlagSet: cmd.Flags()}
+	f.Count(&o.Slots, "slots", "all cores", 1, "run this many batches at once")
+	f.StringVar(&o.Store, "store", "", "save progress in this `folder` or bucket URL, so the same command continues after a failure or an interruption")
+	f.StringVar(&o.Key, "key", "", "identify the job in --store by this `text` instead of by its settings and files")
+	f.Bytes(&o.MemoryBytes, "max-memory", "70% of free memory, at most 768MiB", 1, "the memory limit for batches")
+	return o
+}
+
+// finish fills in the defaults that depend on the machine.
+func (o *runOptions) finish() error {
+	o.Slots = cmp.Or(o.Slots, runtime.GOMAXPROCS(0))
+	if o.MemoryBytes == 0 {
+		o.MemoryBytes = embedded.DefaultMemory()
+	}
+	return nil
+}
+
+// newJob is the job that the command line of `run`, `submit` or `update` describes.
+type newJob struct {
+	*jobflags.Job // nil until parse
+	flags         *jobflags.Flags
+	report        reportOptions
+}
+
+// addJobFlags adds the flags of every command that starts a job.
+func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
+	job := &newJob{flags: jobflags.Add(cmd)}
+	addFormatFlag(cmd, &job.report.format)
+	cmd.Flags().BoolVar(&job.report.explain, "explain", false, "show the plan without running the job")
+	a.addReportFlags(cmd, &job.report)
+	complete(cmd, "function", a.functions.Names()...)
+	return job
+}
+
+// parse builds the job from the flags and the arguments.
+func (j *newJob) parse(args []string) (err error) {
+	if j.Job, err = j.flags.Parse(args); err != nil {
+		return &exitError{statusUsage, err}
+	}
+	j.report.file, j.report.overwrite = j.OutputFile, j.Overwrite
+	return nil
+}
+
+// reporterFor returns the reporter of a new job, with its output open. It warns about likely
+// mistakes, because such a job may succeed with a wrong result.
+func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*reporter, error) {
+	r, err := a.newReporter(ctx, conn, job.Spec, &job.report)
+	if err != nil {
+		return nil, err
+	}
+	r.note(job.Warning, false)
+	if err := r.openOutput(); err != nil {
+		r.close()
+		return nil, err
+	}
+	r.note(view.CommandHint(job.Spec), true)
+	return r, nil
+}
+
+// run runs a job in this process.
+func (a *app) run(ctx context.Context, job *newJob, o *runOptions) error {
+	r, err := a.reporterFor(ctx, nil, job)
+	if err != nil {
+		return err
+	}
+	defer r.close()
+	o.MemoryBytes = cmp.Or(o.MemoryBytes, job.Spec.GetLimits().GetMaxMemoryBytes())
+	if err := o.finish(); err != nil {
+		return err
+	}
+	o.Functions, o.Version, o.Logger, o.AllowBad = a.functions, Version, a.logger(r.bar), job.report.allowBad
+	limitProcessMemory(job.Spec, o.MemoryBytes)
+	return r.finish(runner.Run(ctx, job.Spec, o.Local, r.runnerOptions()), r.printOutcome)
+}
+
+// limitProcessMemory configures DuckDB and Go's garbage collector for a process that runs one job.
+func limitProcessMemory(spec *pb.JobSpec, memoryBytes int64) {
+	duckdb.SetCeiling(memoryBytes)
+	if os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(goMemory(spec, memoryBytes))
+	}
+	early.DelayCollection()
+}
+
+// minGoMemory is the lowest limit for Go's heap. With less, the process would mostly collect garbage.
+const minGoMemory = 128 << 20
+
+// goMemory returns the soft limit for Go's heap, as a share of the worker's memory.
+//
+// DuckDB allocates outside of Go's heap, and Go only passes a query's data through small buffers.
+// So Go gets a quarter if the job has queries, and half if it has Go functions too. Without queries,
+// Go gets all of the memory.
+func goMemory(spec *pb.JobSpec, memory int64) int64 {
+	var queries, functions bool
+	for _, stage := range api.Stages(spec) {
+		queries = queries || stage.GetSql() != ""
+		functions = functions || stage.GetFunction() != ""
+	}
+	share := memory
+	switch {
+	case queries && functions:
+		share = memory / 2
+	case queries:
+		share = memory / 4
+	}
+	return max(share, minGoMemory)
+}

@@ -1,0 +1,175 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"os/user"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/runner"
+	"github.com/millrace/millrace/internal/runner/output"
+	"github.com/millrace/millrace/internal/view"
+)
+
+const submitName = "submit"
+
+const submitLong = `Submit a job to a cluster and print its ID. The input and the job options are
+the same as for millrace run. With --wait, the command shows progress and prints
+the result. Ctrl-C stops the waiting, but the job keeps running.
+
+Workers read the input and write output folders, so these paths must be below
+their data roots. Relative paths start at your working directory. A single
+output file (-o out.parquet) is written on this machine, and needs --wait.
+
+Use --upload if the workers can't see your files. It copies the input and the
+tables to the coordinator's store, along with files that the command names with
+./ and local modules that a Python file imports. Up to 1 MiB of text or JSON
+lines on standard input is sent even without --upload.
+
+An input or a table can be job:ID, the result of an earlier job. The command
+waits for that job, reads its result, and uploads it.`
+
+const submitExample = `  # Count requests by status, and wait for the result
+  millrace submit --wait '/data/logs/*.csv' --sql \
+    'SELECT status, count(*) AS n FROM input GROUP BY status ORDER BY n DESC'
+
+  # Submit a job file, and fetch the result later
+  id=$(millrace submit job.yaml)
+  millrace result $id -o result.csv
+
+  # Upload a script and files that the workers don't have
+  millrace submit --wait --upload --command ./clean.sh data/*.csv
+
+  # Create only one job, even if this command is repeated
+  millrace submit --key nightly-2026-01-31 job.yaml
+
+  # Use another coordinator, and keep the result for a day
+  millrace submit --server coordinator.example:7400 --keep 1d job.yaml
+
+  # Show the plan without running the job
+  millrace submit --explain --sql 'SELECT median(x) FROM input' '/data/*.csv'`
+
+// submitGroups returns the flag groups of `run`, with a cluster's flags in place of slots and
+// memory.
+func submitGroups() []flagGroup {
+	groups := []flagGroup{
+		{"Submit the job", []string{"wait", "upload", "keep", "key", "cancel-on-interrupt"}},
+	}
+	for _, group := range runGroups {
+		group.flags = slices.DeleteFunc(slices.Clone(group.flags), func(name string) bool {
+			return slices.Contains([]string{"slots", "max-memory", "store", "key"}, name)
+		})
+		groups = append(groups, group)
+	}
+	return append(groups,
+		flagGroup{"Share the cluster", []string{"label", "priority", "weight", "finish-by", "speculate", "user"}},
+		flagGroup{"Connect to the cluster", clientFlags})
+}
+
+func (a *app) submitCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: submitName + " [job.yaml] [file, folder or pattern…]", Short: "Submit a job to a cluster",
+		Long: submitLong, Example: submitExample,
+	}
+	job, o := a.addClusterJobFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return a.submit(cmd.Context(), job, args, o) }
+	return cmd
+}
+
+// addClusterJobFlags adds all flags of `submit` and `update`.
+func (a *app) addClusterJobFlags(cmd *cobra.Command) (*newJob, *submitOptions) {
+	job := a.addJobFlags(cmd)
+	job.flags.AddSharing()
+	groupFlags(cmd, submitGroups())
+	return job, addSubmitFlags(cmd)
+}
+
+// submitOptions are the flags that describe the submission, and not the job.
+type submitOptions struct {
+	runner.Submission
+	client *clientOptions
+	user   string
+}
+
+func addSubmitFlags(cmd *cobra.Command) *submitOptions {
+	o := &submitOptions{client: addClientFlags(cmd)}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.BoolVar(&o.Wait, "wait", false, "wait for the job and print its result")
+	f.BoolVar(&o.CancelOnInterrupt, "cancel-on-interrupt", false, "with --wait, cancel the job on Ctrl-C or SIGTERM")
+	f.BoolVar(&o.Upload, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
+	f.StringVar(&o.Key, "key", "", "an idempotency key: submitting again with the same `text` returns the same job")
+	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
+	f.VarP(settings.Func("time", func(s string) error {
+		keep, err := settings.Time(0)(s)
+		o.Request = append(o.Request, api.KeepFor(keep))
+		return err
+	}), "keep", "", "how long to keep the ended job and its result; 0 streams the result once (default: the coordinator's --keep-for)")
+	settings.Mark(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for")
+	f.VarP(settings.Func("time", func(s string) error {
+		target, err := api.ParseUntil(s, time.Now())
+		o.Request = append(o.Request, api.FinishBy(target))
+		return err
+	}), "finish-by", "", "the target for autoscaling (workers --wanted): 07:00 local time, 2h, or 2030-12-31T07:00 (default 10m)")
+	return o
+}
+
+// submit submits the job that args describe. It prints the job's ID, or waits for the job.
+func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitOptions) error {
+	if err := job.parse(args); err != nil {
+		return err
+	}
+	if job.report.deadLetters != "" && !o.Wait {
+		return usage("--dead-letters needs --wait; or read the bad records later with millrace dead")
+	}
+	waits := o.Wait || job.report.explain
+	if job.OutputFile != "" && !waits {
+		return usage("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s", job.OutputFile)
+	}
+	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())))
+	formatIsOpen := job.OutputFile == "" && job.report.format == "" && job.Spec.GetSink().GetFormat() == pb.Format_FORMAT_UNSPECIFIED
+	return a.withConnection(ctx, o.client, func(conn *connection) error {
+		r, err := a.reporterFor(ctx, conn, job)
+		if err != nil {
+			return err
+		}
+		defer r.close()
+		if formatIsOpen && r.out.Format != "" { // `result` can later convert Arrow to any format
+			output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
+		}
+		err = r.finish(runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()), r.printOutcome)
+		if err != nil || waits {
+			return err
+		}
+		return a.printSubmitted(r.summary.GetJob())
+	})
+}
+
+// printSubmitted prints a new job's ID, or the whole job as JSON.
+func (a *app) printSubmitted(job *pb.Job) error {
+	if a.json {
+		return a.printJSONLine(job)
+	}
+	for _, note := range job.GetNotes() {
+		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), view.Plain(note))
+	}
+	return a.print("%s\n", job.GetId())
+}
+
+// maxUserBytes limits the length of a user's name.
+const maxUserBytes = 63
+
+// loginName returns the name of this process's user, or "" if it is unknown.
+func loginName() string {
+	login, err := user.Current()
+	if err != nil || len(login.Username) > maxUserBytes {
+		return ""
+	}
+	return login.Username
+}

@@ -1,0 +1,34 @@
+package cli
+
+import (
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+)
+
+const updateLong = `Replace a streaming job, to change its query or to continue after it failed or
+was cancelled. The new job reuses the old job's state if it is compatible, and
+otherwise rereads the input. Then the old job is cancelled. No record is lost or
+counted twice.
+
+--since 7d rereads at most seven days, and --since now rereads nothing. You can
+replace an ended job as long as it is kept (submit --keep).`
+
+const updateExample = `  # Switch to the query in job.yaml
+  millrace update xk3fp-17 job.yaml
+
+  # Switch without rereading old input
+  millrace update xk3fp-17 job.yaml --since now`
+
+func (a *app) updateCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "update ID [job.yaml] [file, folder or pattern…]", Short: "Replace a streaming job with a new version",
+		Long: updateLong, Example: updateExample, Args: cobra.MinimumNArgs(1),
+	}
+	job, o := a.addClusterJobFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		o.Request = append(o.Request, api.Replacing(args[0]))
+		return a.submit(cmd.Context(), job, args[1:], o)
+	}
+	return cmd
+}

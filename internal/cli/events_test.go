@@ -1,0 +1,185 @@
+//go:build unix
+
+package cli
+
+import (
+	"bufio"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// eventList is the content of an --events file.
+type eventList []*pb.Event
+
+// parseEvents decodes events, and checks that the last one, and no other, is the end.
+func (w *world) parseEvents(text string) (events eventList) {
+	w.Helper()
+	for line := range strings.Lines(text) {
+		event := &pb.Event{}
+		w.decode(line, event)
+		events = append(events, event)
+	}
+	if end := slices.IndexFunc(events, func(e *pb.Event) bool { return e.GetEnd() != nil }); end < 0 || end != len(events)-1 {
+		w.Fatalf("want exactly one end event, as the last:\n%s", text)
+	}
+	return events
+}
+
+func (w *world) events(name string) eventList {
+	w.Helper()
+	return w.parseEvents(w.contentOf(name))
+}
+
+func (l eventList) end() *pb.Summary { return l[len(l)-1].GetEnd() }
+
+// join concatenates one text field of all events.
+func (l eventList) join(field func(*pb.Event) string) (all string) {
+	for _, event := range l {
+		all += field(event)
+	}
+	return all
+}
+
+func programOutput(e *pb.Event) string { return e.GetProgramOutput().GetText() }
+func deadLetter(e *pb.Event) string    { return e.GetDeadLetter().GetRecord() }
+
+func TestEventsOfAJob(t *testing.T) {
+	c := place(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n"}).cluster()
+	c.worker("w1")
+	job := []string{"--retries", "0", "--max-bad", "1", "--shell", "--command", `read x; echo "saw $x" >&2; [ $x = good ] && echo $x`, "?.txt"}
+	id := c.submit(job...)
+	for _, args := range [][]string{append([]string{"run"}, job...), append([]string{"submit", "--wait"}, job...), {"watch", id}, {"result", id}} {
+		got := c.ask(append(args, "--events", "events.jsonl", "--stats", "stats.json", "--dead-letters", "bad.jsonl")...)
+		events := c.events("events.jsonl")
+		if end := events.end(); got.status != 1 || end.GetError() != "" || end.GetJob().GetState() != pb.JobState_JOB_STATE_DONE {
+			t.Errorf("%s: status %d, end %v", args[0], got.status, end)
+		}
+		if events[0].GetProgress().GetId() == "" && events[0].GetProgramOutput() == nil {
+			t.Errorf("%s: the first event is %v", args[0], events[0])
+		}
+		if text := events.join(programOutput); !strings.Contains(text, "saw good\n") || !strings.Contains(text, "saw bad\n") {
+			t.Errorf("%s: the program's output is %q", args[0], text)
+		}
+		letter, stats := &pb.DeadLetter{}, &pb.Summary{}
+		c.decode(c.contentOf("bad.jsonl"), letter)
+		c.decode(c.contentOf("stats.json"), stats)
+		if records := events.join(deadLetter); strings.TrimSpace(records) != "bad" || letter.GetRecord() != records {
+			t.Errorf("%s: the dead letters are %q and %v", args[0], records, letter)
+		}
+		if stats.String() != events.end().String() {
+			t.Errorf("%s: --stats has %v, but the end is %v", args[0], stats, events.end())
+		}
+	}
+	c.ask("retry", id, "--events", "events.jsonl")
+	if retry := c.events("events.jsonl").end().GetRetry(); retry.GetRecords() != 1 || retry.GetSucceeded() != 0 {
+		t.Errorf("the retry's outcome is %v", retry)
+	}
+}
+
+func TestEventsEndWithTheError(t *testing.T) {
+	w := place(t, map[string]string{"a.txt": "a\n", "o.txt": "old\n", "broken.yaml": "stages: 3\n"})
+	for _, test := range []struct{ args, code, message string }{
+		{"run --command false --retries 0 a.txt", "FAILED", "the job failed: "},
+		{"run --command cat", "INVALID", "no input"},
+		{"run broken.yaml", "INVALID", "stages"},
+		{"run --command cat a.txt --no-such-flag", "INVALID", "unknown flag"},
+		{"run --command cat a.txt --stats o.txt", "INVALID", "o.txt already exists"},
+		{"run --command cat job:x", "INVALID", "use millrace submit"},
+		{"run --command cat a.txt -o o.txt", "CONFLICT", "add --overwrite"},
+		{"submit --server 127.0.0.1:1 --command cat a.txt", "UNAVAILABLE", "no coordinator answers"},
+		{"watch", "INVALID", "which job?"},
+	} {
+		args := slices.Insert(strings.Fields(test.args), 1, "--events", "events.jsonl")
+		got := w.run("", args...)
+		if end := w.events("events.jsonl").end(); got.status == 0 || end.GetErrorCode() != test.code || !strings.Contains(end.GetError(), test.message) {
+			t.Errorf("%s: status %d, end %v", test.args, got.status, end)
+		}
+	}
+}
+
+// Events reach a socket while the job runs, and a signal doesn't prevent the end event.
+func TestEventsOfAnInterruptedJob(t *testing.T) {
+	w := place(t, books)
+	ours, theirs := socketPair(t)
+	cmd := w.command("run", "--events", "/dev/fd/3", "--shell", "--command", "echo started >&2; sleep 1000", "books/a.txt")
+	cmd.ExtraFiles = []*os.File{theirs}
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	theirs.Close()
+	end := w.interruptAt(cmd, ours, `"text":"started\n"`).end()
+	if end.GetErrorCode() != "CANCELLED" || end.GetJob().GetState() != pb.JobState_JOB_STATE_CANCELLED {
+		t.Errorf("the end is %v", end)
+	}
+}
+
+// interruptAt reads a process's events, and interrupts the process once a line has a certain text.
+func (w *world) interruptAt(cmd *exec.Cmd, events io.Reader, text string) eventList {
+	w.Helper()
+	var all strings.Builder
+	for lines, interrupted := bufio.NewScanner(io.TeeReader(events, &all)), false; lines.Scan(); {
+		if !interrupted && strings.Contains(lines.Text(), text) {
+			interrupted = cmd.Process.Signal(syscall.SIGINT) == nil
+		}
+	}
+	cmd.Wait() // the events say how it ended
+	return w.parseEvents(all.String())
+}
+
+// A second signal exits the process while the runner is still busy.
+func TestEventsEndBeforeAForcedExit(t *testing.T) {
+	w := place(t, nil)
+	file, err := openForWriting(filepath.Join(w.dir, "events.jsonl"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	log := &eventLog{file: file}
+	progress := &pb.Event{Kind: &pb.Event_Progress{Progress: &pb.Job{Id: "j"}}}
+	log.write(progress)
+	log.end(&exitError{130, interrupted{os.Interrupt}})
+	log.write(progress)
+	log.endBeforeExit(interrupted{os.Interrupt})
+	if end := w.events("events.jsonl").end(); end.GetErrorCode() != "CANCELLED" || end.GetJob().GetId() != "j" {
+		t.Errorf("the end is %v", end)
+	}
+}
+
+func socketPair(t *testing.T) (ours, theirs *os.File) {
+	syscall.ForkLock.RLock() // no other test's process may inherit the sockets
+	defer syscall.ForkLock.RUnlock()
+	fds, err := syscall.Socketpair(syscall.AF_UNIX, syscall.SOCK_STREAM, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	syscall.CloseOnExec(fds[0])
+	syscall.CloseOnExec(fds[1])
+	ours, theirs = os.NewFile(uintptr(fds[0]), "ours"), os.NewFile(uintptr(fds[1]), "theirs")
+	t.Cleanup(func() { ours.Close() })
+	return ours, theirs
+}
+
+func TestEventsSayWhyAJobWaits(t *testing.T) {
+	c := place(t, books).cluster() // without a worker
+	c.fifo("events")
+	cmd := c.client("submit", "--wait", "-q", "--events", "events", "--command", "cat", "books")
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	fifo, err := os.Open(filepath.Join(c.dir, "events"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer fifo.Close()
+	end := c.interruptAt(cmd, fifo, `"waiting":{"reasons":["`).end()
+	if end.GetErrorCode() != "CANCELLED" || !strings.Contains(end.GetError(), "still running") {
+		t.Errorf("the end is %v", end)
+	}
+}

@@ -1,0 +1,66 @@
+package cli
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func TestNoFlagOverwritesOtherData(t *testing.T) {
+	files := map[string]string{"a.csv": "x\n1\n2\n", "b.csv": "x\n3\n", "data.json": `{"file":"a"}` + "\n", "object.json": "{}\n", "in/empty.txt": ""}
+	w := place(t, files)
+	if err := os.Symlink("in/empty.txt", filepath.Join(w.dir, "link")); err != nil {
+		t.Fatal(err)
+	}
+	for _, flag := range []string{"--stats", "--dead-letters", "--events"} {
+		for args, refusal := range map[string]string{
+			"a.csv b.csv":            "a.csv already exists", // as the shell expands *.csv
+			"data.json b.csv":        "data.json already exists",
+			"object.json b.csv":      "object.json already exists",
+			"a.csv a.csv":            "also an input",
+			"link in":                "also an input",
+			"in/new.txt in":          "also an input",
+			"n.txt b.csv -o ./n.txt": "different files",
+			"/dev/fd/3 b.csv":        "is not open",
+		} {
+			w.want(w.run("", strings.Fields("run --command cat "+flag+" "+args)...), 2, "", refusal)
+		}
+	}
+	w.want(w.run("", "run", "--command", "cat", "--stats", "n.txt", "--events", "./n.txt", "b.csv"), 2, "", "different files")
+	for name, content := range files {
+		w.wantContent(name, content)
+	}
+	if left := append(w.list("."), w.list("in")...); slices.Contains(left, "n.txt") || slices.Contains(left, "new.txt") {
+		t.Errorf("a refused command has left a file: %v", left)
+	}
+}
+
+func TestAFlagReplacesOnlyItsOwnOutput(t *testing.T) {
+	w := place(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n", "stats": ""})
+	run := func(stats, deadLetters, events string, inputs ...string) outcome {
+		return w.run("", append([]string{"run", "--command", "grep good", "--retries", "0", "--max-bad", "1", "--allow-bad",
+			"--stats", stats, "--dead-letters", deadLetters, "--events", events}, inputs...)...)
+	}
+	for range 2 {
+		w.want(run("stats", "bad", "events", "?.txt"), 0, "good\n", "1 bad record")
+	}
+	const null = os.DevNull
+	w.want(run("bad", null, null, "?.txt"), 2, "", "doesn't hold statistics")
+	w.want(run(null, "events", null, "?.txt"), 2, "", "doesn't hold dead letters")
+	w.want(run(null, null, "stats", "?.txt"), 2, "", "doesn't hold events")
+	w.want(run(null, "bad", null, "bad"), 2, "", "also an input")
+	w.want(run("stats", "bad", "events", "1.txt"), 0, "good\n")
+	w.wantContent("bad", "")
+}
+
+func TestDeadExportKeepsAnExistingFile(t *testing.T) {
+	c := breaking(t)
+	id := c.submitPicky()
+	c.write("fixed.txt", "corrected by hand, and longer than the export\n")
+	c.want(c.ask("dead", "export", id, "-o", "fixed.txt"), 1, "", "add --overwrite")
+	c.wantContent("fixed.txt", "corrected by hand, and longer than the export\n")
+	c.want(c.ask("dead", "export", id, "-o", "fixed.txt", "--overwrite"), 0, "")
+	c.wantContent("fixed.txt", c.ask("dead", "export", id).stdout)
+}

@@ -1,0 +1,334 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/term"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/runner"
+	"github.com/millrace/millrace/internal/runner/output"
+	"github.com/millrace/millrace/internal/view"
+)
+
+// The flags that name a file to write.
+const (
+	outputFlag      = "output"
+	statsFlag       = "stats"
+	deadLettersFlag = "dead-letters"
+	eventsFlag      = "events"
+)
+
+// reportOptions are the flags that say how a command reports on a job, and where its result goes.
+type reportOptions struct {
+	quiet       bool
+	allowBad    bool
+	stats       string
+	deadLetters string
+
+	explain   bool
+	format    string // empty to choose a format
+	file      string // the single file of --output; empty for standard output or a folder
+	overwrite bool
+}
+
+// addReportFlags adds the flags of every command that follows a job.
+func (a *app) addReportFlags(cmd *cobra.Command, o *reportOptions) {
+	f := cmd.Flags()
+	f.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary")
+	f.BoolVar(&o.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
+	f.StringVar(&o.deadLetters, deadLettersFlag, "", "write bad records and their errors to this `file`, as JSON lines")
+	f.StringVar(&o.stats, statsFlag, "", "write detailed statistics to this `file`, as JSON")
+	f.StringVar(&a.events.path, eventsFlag, "", "write progress, program output, bad records and the outcome to this `file` or pipe, as JSON lines")
+}
+
+// addFormatFlag adds --output-format to a command.
+func addFormatFlag(cmd *cobra.Command, format *string) {
+	formats := output.Formats()
+	names := strings.Join(formats, ", ")
+	cmd.Flags().Var(settings.Func("format", func(s string) error {
+		if *format = s; s != "" && !slices.Contains(formats, s) {
+			return fmt.Errorf("%q is not one of %s", s, names)
+		}
+		return nil
+	}), "output-format", "the result's format: "+names)
+	complete(cmd, "output-format", formats...)
+}
+
+// The earlier output that --stats and --dead-letters may replace.
+var (
+	statsRule       = earlierOutput("statistics", func(s *pb.Summary) bool { return s.GetJob().GetId() != "" })
+	deadLettersRule = earlierOutput("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
+)
+
+// reporter reads the runner's events. It shows them on the terminal, writes the files of
+// --events, --stats and --dead-letters, and turns the outcome into an exit status.
+type reporter struct {
+	app     *app
+	options *reportOptions
+	conn    *connection // nil for a local job
+	spec    *pb.JobSpec // nil for a job that was submitted earlier
+
+	out         *output.Writer // nil if the command doesn't read the result
+	stats       *flagFile
+	deadLetters *flagFile
+	lettersErr  error // the first error of writing deadLetters
+	bar         *progressBar
+
+	readsStdin bool        // noted in advance, because the runner changes the spec
+	waitText   string      // the reasons for waiting that were printed last
+	first      *pb.Job     // from the first progress event
+	summary    *pb.Summary // from the end event
+}
+
+// newReporter opens the files that the flags name, so that a mistake shows before the job starts.
+// The caller must close the reporter.
+func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpec, o *reportOptions) (*reporter, error) {
+	r := &reporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
+	r.bar = newProgressBar(a.stderr, !o.quiet && !o.explain)
+	files := commandFiles{spec, map[string]string{
+		outputFlag: o.file, statsFlag: o.stats, deadLettersFlag: o.deadLetters, eventsFlag: a.events.path,
+	}}
+	err := a.openEvents(ctx, files)
+	if err == nil {
+		r.stats, err = a.openFlagFile(ctx, files, statsFlag, statsRule)
+	}
+	if err == nil && !o.explain {
+		r.deadLetters, err = a.openFlagFile(ctx, files, deadLettersFlag, deadLettersRule)
+	}
+	if err == nil {
+		err = a.checkOutputPath(ctx, files, outputFlag)
+	}
+	if err != nil {
+		r.close()
+		return nil, err
+	}
+	return r, nil
+}
+
+// openOutput makes the command read the job's result. For a new job, it also sets the format that
+// the job must produce.
+func (r *reporter) openOutput() (err error) {
+	if r.options.file == "" {
+		r.out = newOutput(r.app.stdout, r.conn, r.bar.stop)
+	} else if r.out, err = output.Create(r.options.file, r.options.overwrite); err != nil {
+		return r.withStatus(err)
+	}
+	r.out.Format = r.options.format
+	if r.spec == nil {
+		return nil
+	}
+	return r.withStatus(r.out.Prepare(r.spec, r.app.functions))
+}
+
+// newOutput returns a writer for a job's data. On a terminal, it filters the data of other people's
+// jobs. conn and beforeResult may be nil.
+func newOutput(to *os.File, conn *connection, beforeResult func()) *output.Writer {
+	if !term.IsTerminal(int(to.Fd())) {
+		return output.New(to, nil)
+	}
+	terminal := &output.Terminal{Width: terminalWidth(to), BeforeResult: beforeResult}
+	if conn != nil {
+		terminal.Untrusted = conn.isForeign
+	}
+	return output.New(to, terminal)
+}
+
+func (r *reporter) close() {
+	r.stats.Close()
+	r.deadLetters.Close()
+	if r.out != nil {
+		r.out.Close()
+	}
+}
+
+// runnerOptions connects a runner to the reporter.
+func (r *reporter) runnerOptions() runner.Options {
+	hasEvents := r.app.events.path != ""
+	return runner.Options{
+		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain,
+		WantWaiting: hasEvents || r.showsWaiting(), WantProgramOutput: hasEvents, WantDeadLetters: hasEvents || r.deadLetters != nil,
+	}
+}
+
+// showsWaiting reports whether the terminal shows why the job waits. A stream does so even with
+// --quiet, because it may wait forever.
+func (r *reporter) showsWaiting() bool { return !r.options.quiet || r.spec.GetFollow() != nil }
+
+// note reports a message of the command line like one of the runner. It ignores an empty text.
+func (r *reporter) note(text string, hint bool) {
+	if text != "" {
+		r.handle(&pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_Note{Note: &pb.Note{Text: strings.ToValidUTF8(text, "?"), Hint: hint}}})
+	}
+}
+
+// handle processes one event.
+func (r *reporter) handle(event *pb.Event) {
+	r.app.events.write(event)
+	switch e := event.GetKind().(type) {
+	case *pb.Event_Progress:
+		r.first = cmp.Or(r.first, e.Progress)
+		r.bar.setJob(e.Progress)
+	case *pb.Event_Activity:
+		r.bar.setActivity(e.Activity)
+	case *pb.Event_Waiting:
+		r.showWaiting(view.WaitingLine(e.Waiting))
+	case *pb.Event_Note:
+		if !e.Note.GetHint() || !r.options.quiet {
+			fmt.Fprintf(r.bar, "millrace: %s\n", view.Plain(e.Note.GetText()))
+		}
+	case *pb.Event_DeadLetter:
+		if r.deadLetters != nil && r.lettersErr == nil {
+			r.lettersErr = view.WriteJSONLine(r.deadLetters, e.DeadLetter)
+		}
+	case *pb.Event_End:
+		r.summary = e.End
+		r.bar.stop()
+	}
+}
+
+// showWaiting shows why the job waits: in the progress bar, or else as a line for each new reason.
+func (r *reporter) showWaiting(text string) {
+	r.bar.setWaiting(text)
+	isNew := text != "" && view.WithoutDurations(text) != view.WithoutDurations(r.waitText)
+	if r.waitText = text; isNew && r.showsWaiting() && !r.bar.enabled {
+		fmt.Fprintf(r.app.stderr, "millrace: job %s waits: %s\n", r.first.GetId(), text)
+	}
+}
+
+// finish takes the runner's error, and returns the command's. It writes the files, and calls print
+// if the runner has followed the job to its end.
+func (r *reporter) finish(err error, print func() error) error {
+	if isClosedPipe(err) { // the reader, such as head, has all that it wants
+		return r.writeFiles(nil)
+	}
+	err = r.withStatus(err)
+	fileErr := r.writeFiles(err)
+	if !r.followedToEnd() {
+		return cmp.Or(err, fileErr)
+	}
+	printErr := print()
+	if e, ok := errors.AsType[*api.Error](err); ok && e.Code == api.Failed && r.summary.GetJob().GetFailure() != nil {
+		err = &exitError{status: statusFailed} // print has shown the failure
+	}
+	if err = cmp.Or(fileErr, err, printErr); err == nil && r.hasBadRecords() {
+		return &exitError{status: statusFailed}
+	}
+	return err
+}
+
+func (r *reporter) followedToEnd() bool { return r.summary.GetWallTime() != nil }
+
+// withStatus gives an error of the runner its exit status.
+func (r *reporter) withStatus(err error) error {
+	signal, isSignal := errors.AsType[interrupted](err)
+	switch {
+	case err == nil:
+		return nil
+	case isSignal:
+		return &exitError{signal.status(), err}
+	case r.conn != nil:
+		return r.conn.callError(context.Background(), err)
+	case api.CodeOf(err) == api.Invalid:
+		return &exitError{statusUsage, err}
+	}
+	return failed(err)
+}
+
+// writeFiles completes the files of --dead-letters and --stats. jobErr is the error for the statistics.
+func (r *reporter) writeFiles(jobErr error) error {
+	if r.deadLetters != nil && r.followedToEnd() && r.lettersErr == nil {
+		r.lettersErr = r.deadLetters.discardOld() // without dead letters, the file becomes empty
+	}
+	if r.lettersErr != nil {
+		return failed(fmt.Errorf("write the dead letters: %w", r.lettersErr))
+	}
+	if r.stats != nil && r.summary.GetJob() != nil {
+		if err := view.WriteJSON(r.stats, withError(r.summary, jobErr)); err != nil {
+			return failed(fmt.Errorf("write the statistics: %w", err))
+		}
+	}
+	return nil
+}
+
+// hasBadRecords reports whether the job has set records aside without --allow-bad. After a retry
+// of dead letters, only the retried records count.
+func (r *reporter) hasBadRecords() bool {
+	bad := r.summary.GetJob().GetStats().GetCounters().GetRecordsSkipped()
+	if retry := r.summary.GetRetry(); retry.GetRecords() > 0 {
+		bad = retry.GetRecords() - retry.GetSucceeded()
+	}
+	return bad > 0 && !r.options.allowBad
+}
+
+// printOutcome prints the plan that --explain asked for, or else the job's problems and its summary.
+func (r *reporter) printOutcome() error {
+	if explanation := r.summary.GetExplanation(); explanation != nil {
+		return r.app.printPlan(explanation, r.summary.GetJob())
+	}
+	r.printProblems()
+	resultOnStdout := r.out != nil && r.options.file == "" && !runner.WorkersWriteResult(r.spec)
+	switch {
+	case r.options.quiet:
+		return nil
+	case !r.app.json:
+		_, err := fmt.Fprint(r.app.stderr, view.Summary(r.summary))
+		return err
+	case resultOnStdout:
+		return view.WriteJSONLine(r.app.stderr, r.summary)
+	}
+	return r.app.printJSON(r.summary)
+}
+
+// printProblems prints the job's failure and its bad records, with advice.
+func (r *reporter) printProblems() {
+	job, stderr := r.summary.GetJob(), r.app.stderr
+	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
+		view.WriteFailure(stderr, "the job", job.GetFailure(), jobflags.WithFlagNames)
+		view.WriteHints(stderr, view.FailureHint(job.GetFailure(), r.spec), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.retryHint())
+	}
+	if !r.options.quiet || r.hasBadRecords() {
+		view.WriteSetAside(stderr, job.GetStats(), r.lettersHint())
+	}
+	if r.hasBadRecords() && job.GetState() == pb.JobState_JOB_STATE_DONE {
+		view.WriteHints(stderr, "the exit status is 1; --allow-bad makes it 0")
+	}
+}
+
+// retryHint says how to continue a failed job, or is empty.
+func (r *reporter) retryHint() string {
+	switch job := r.summary.GetJob(); {
+	case r.conn != nil:
+		return view.RetryHint(job, r.options.file)
+	case r.summary.GetLocal().GetResumable() && job.GetRetriable():
+		return "fix the cause, then run the same command again to continue; if you change the flags, the Python file or the input, the job starts over"
+	}
+	return ""
+}
+
+// lettersHint says where to find all of the job's bad records.
+func (r *reporter) lettersHint() string {
+	switch job := r.summary.GetJob(); {
+	case r.deadLetters != nil && !job.GetDeadLettersDropped():
+		return "see " + r.options.deadLetters
+	case r.conn == nil: // a local job's dead letters end with the process
+		return "use --dead-letters FILE to save bad records"
+	default:
+		return view.LettersHint(job)
+	}
+}
+
+// isClosedPipe reports whether a write has failed because the pipe's reader is gone.
+func isClosedPipe(err error) bool { return errors.Is(err, syscall.EPIPE) }

@@ -1,0 +1,155 @@
+package runner
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"syscall"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/store"
+	framing "github.com/millrace/millrace/internal/store/output"
+)
+
+// claim is an object in the store that says which unfinished job holds a key or an output folder.
+// A different job that needs the same key or folder finds the earlier job there, and removes it.
+// hold, release and delete do nothing for a nil claim.
+type claim struct {
+	Folder string // the job's folder in the store
+	Spec   string // the hash of the job's spec
+	Job    string // the job's ID
+	Output string // the absolute path of the job's output folder, if it has one
+	// Host and Process identify the process that runs the job. Process is 0 after a clean exit.
+	Host    string
+	Process int
+
+	store store.Store
+	name  string // the object's name
+}
+
+// maxClaimBytes limits the size of a claim.
+const maxClaimBytes = 64 << 10
+
+// makeClaim removes an earlier, different job that holds this job's key or output folder. It returns
+// this job's claim, which isn't stored yet, or nil if the job needs none.
+func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string) (*claim, error) {
+	spec, err := deterministic.Marshal(r.spec)
+	c := &claim{Folder: folder, Spec: fmt.Sprintf("%x", sha256.Sum256(spec)), store: all}
+	c.Host, _ = os.Hostname() // without a name, the process counts as remote
+	if files := r.spec.GetSink().GetFiles(); files != nil && err == nil {
+		c.Output, err = filepath.Abs(files.GetFolder())
+	}
+	held := c.Output
+	if key != "" {
+		held = folder
+	}
+	if err != nil || held == "" {
+		return nil, err
+	}
+	c.name = fmt.Sprintf("%s%x.claim", store.RunsPrefix, sha256.Sum256([]byte(held)))
+
+	old, err := readClaim(ctx, all, c.name)
+	switch {
+	case err != nil:
+		return nil, err
+	case old == nil, old.Folder == c.Folder && old.Spec == c.Spec:
+	case !old.mayBeRunning(c.Host):
+		r.notef("starting anew: the job or its input has changed since the last run")
+		err = old.removeJob(ctx)
+	case key != "":
+		return nil, invalid("--key %q belongs to a different job, which process %d on %s may still be running: let that command finish, or choose another --key",
+			key, old.Process, cmp.Or(old.Host, "another machine"))
+	default:
+		return nil, nil // the job itself refuses the output folder if the other job's files are in it
+	}
+	if r.spec.GetFollow() != nil { // a changed stream continues from the old one's checkpoint
+		return nil, err
+	}
+	return c, err
+}
+
+// readClaim returns the claim with a name, or nil if there is none.
+func readClaim(ctx context.Context, from store.Store, name string) (*claim, error) {
+	text, err := framing.ReadSingle(ctx, from, name, maxClaimBytes)
+	if errors.Is(err, store.ErrMissing) {
+		return nil, nil
+	} else if errors.Is(err, store.ErrDamaged) {
+		return nil, fmt.Errorf("%w; use another --store", err)
+	} else if err != nil {
+		return nil, err
+	}
+	c := &claim{store: from, name: name}
+	if err := json.Unmarshal(text, c); err != nil {
+		return nil, fmt.Errorf("read %s in the store: %w", name, err)
+	}
+	return c, nil
+}
+
+// mayBeRunning reports whether the claim's process may still exist, as seen from host.
+func (c *claim) mayBeRunning(host string) bool {
+	if c.Process == 0 {
+		return false
+	}
+	return host == "" || host != c.Host || !errors.Is(syscall.Kill(c.Process, 0), syscall.ESRCH)
+}
+
+// hold stores the claim for a job that this process runs.
+func (c *claim) hold(ctx context.Context, job string) error {
+	if c == nil {
+		return nil
+	}
+	c.Job, c.Process = job, os.Getpid()
+	return c.save(ctx)
+}
+
+// release records that no process runs the job any more.
+func (c *claim) release(ctx context.Context) error {
+	if c == nil {
+		return nil
+	}
+	c.Process = 0
+	return c.save(ctx)
+}
+
+// save replaces the stored claim.
+func (c *claim) save(ctx context.Context) error {
+	text, err := json.Marshal(c)
+	if err == nil {
+		err = c.delete(ctx)
+	}
+	if err == nil {
+		err = c.store.Create(ctx, c.name, bytes.NewReader(framing.Single(text)))
+	}
+	if errors.Is(err, store.ErrExists) { // a concurrent run has stored its claim
+		return nil
+	}
+	return err
+}
+
+func (c *claim) delete(ctx context.Context) error {
+	if c == nil {
+		return nil
+	}
+	return c.store.Delete(ctx, c.name)
+}
+
+// removeJob deletes the claim's job, its uncommitted output files, and the claim.
+func (c *claim) removeJob(ctx context.Context) error {
+	if err := store.DeleteAll(ctx, c.store, c.Folder+"/"); err != nil {
+		return err
+	}
+	if c.Output != "" {
+		spec := &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: c.Output}}}
+		if err := sink.In(nil, &pb.JobContext{JobId: c.Job, Spec: spec}).Discard(); err != nil {
+			return err
+		}
+	}
+	return c.delete(ctx)
+}

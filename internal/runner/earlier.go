@@ -1,0 +1,109 @@
+package runner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/runner/output"
+)
+
+// The result of an earlier job becomes an upload of the new job. The client reads it like any result,
+// so the same access rules apply, and the new job doesn't depend on how long the result is kept.
+
+// ResultPrefix starts an input path that stands for the result of a job, such as job:k3x9a-7.
+const ResultPrefix = "job:"
+
+// IsResult reports whether an input path stands for the result of an earlier job.
+func IsResult(path string) bool { return strings.HasPrefix(path, ResultPrefix) }
+
+// resultInputs returns the results among a job's input files and tables.
+func resultInputs(spec *pb.JobSpec) []string {
+	paths := slices.AppendSeq(slices.Clone(spec.GetSource().GetFiles()), maps.Values(spec.GetTables()))
+	paths = slices.DeleteFunc(paths, func(path string) bool { return !IsResult(path) })
+	slices.Sort(paths)
+	return slices.Compact(paths)
+}
+
+// copyResults replaces the results among the job's input files and tables with copies in folder. It
+// returns a spec whose only inputs are these copies.
+func (r *run) copyResults(ctx context.Context, folder string) (*pb.JobSpec, error) {
+	copies := &pb.JobSpec{Source: &pb.Source{}, Tables: map[string]string{}}
+	for _, name := range resultInputs(r.spec) {
+		r.emitActivity(&pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_READING_RESULT, Inputs: []string{name}})
+		path, err := r.copyResult(ctx, name, folder)
+		if err != nil {
+			return nil, fmt.Errorf("read %s: %w", name, err)
+		}
+		r.copies[path] = name
+		if slices.Contains(r.spec.GetSource().GetFiles(), name) {
+			copies.Source = r.spec.GetSource()
+		}
+		for table, file := range r.spec.GetTables() {
+			if file == name {
+				copies.Tables[table] = path
+			}
+		}
+		replaceInput(r.spec, name, path)
+	}
+	return copies, nil
+}
+
+// copyResult waits for a job, and writes its result to a file in folder.
+func (r *run) copyResult(ctx context.Context, name, folder string) (path string, err error) {
+	id := strings.TrimPrefix(name, ResultPrefix)
+	var job *pb.Job
+	for job, err = range r.client.Watch(ctx, id) {
+		switch {
+		case err != nil:
+			return "", err
+		case api.Ended(job.GetState()) && !isDone(job):
+			return "", fmt.Errorf("the job has no result, because its state is %s", api.ShortName(job.GetState()))
+		case !job.GetKept():
+			return "", errors.New("the job keeps no result: if it writes files, give their folder as the input")
+		}
+	}
+	result, err := r.client.Result(ctx, id)
+	if err != nil {
+		return "", err
+	}
+	defer result.Close()
+	format := copyFormat(result.Header())
+	path = source.CopyPath(folder, strings.TrimSuffix(name+"."+format, "."))
+	file, err := createCopy(path)
+	if err != nil {
+		return "", err
+	}
+	to := output.New(file, nil)
+	to.Format = format
+	return path, errors.Join(to.WriteResult(job, result), file.Close())
+}
+
+// copyFormat returns the format for the copy of a result, or "" for lines and bytes. Records become
+// Parquet, which is compressed, unless Parquet would change their types.
+func copyFormat(header *pb.ResultHeader) string {
+	switch produced := header.GetFormat(); {
+	case produced == pb.Format_FORMAT_ARROW && fitsParquet(header.GetColumns()):
+		return output.Parquet
+	case produced > pb.Format_FORMAT_LINES:
+		return api.ShortName(produced)
+	}
+	return ""
+}
+
+// arrowOnly matches the types that Parquet would change, among them arrays of a fixed length.
+var arrowOnly = regexp.MustCompile(`INTERVAL|TIME_NS|TIMESTAMP_M?S|\[\d`)
+
+// fitsParquet reports whether the columns are known, and Parquet preserves all of their types.
+func fitsParquet(columns []*pb.Column) bool {
+	return len(columns) > 0 && !slices.ContainsFunc(columns, func(c *pb.Column) bool {
+		return c.GetType() == "" || arrowOnly.MatchString(c.GetType())
+	})
+}

@@ -1,0 +1,258 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
+)
+
+// follow watches a job until it ends, writes its result, and returns its outcome. Every job passes
+// through here.
+//
+// It takes two contexts. ctx ends when the user interrupts. calls bounds the calls to the
+// coordinator, which continue after an interruption that cancels the job.
+func (r *run) follow(ctx, calls context.Context) error {
+	job := r.latest.Load()
+	id := job.GetId()
+	watched := make(chan error, 1)
+	go func() { watched <- r.watch(calls, id) }()
+
+	var readErr error
+	if r.readsResult() && !job.GetKept() { // the job advances only as its result is read
+		if readErr = r.readResult(calls, job); r.Output.Err() != nil {
+			r.cancel(calls, "the result could not be written")
+		}
+	}
+	if err := <-watched; err != nil {
+		return err
+	}
+	job = r.latest.Load()
+	if r.readsResult() && isDone(job) {
+		if job.GetKept() {
+			readErr = r.readResult(calls, job)
+		}
+		if readErr == nil {
+			readErr = r.Output.Commit()
+		}
+	}
+	r.undelivered = isDone(job) && readErr != nil
+	r.summarize(job)
+	return cmp.Or(r.outcome(ctx, job, readErr), r.report(calls, job))
+}
+
+// readsResult reports whether the client reads the result from the coordinator. Otherwise the
+// workers write it, or the caller doesn't want it.
+func (r *run) readsResult() bool {
+	return r.Output != nil && !r.Explain && !WorkersWriteResult(r.spec)
+}
+
+// WorkersWriteResult reports whether the workers write a job's result themselves: to a folder, or to
+// the sink of a stream.
+func WorkersWriteResult(spec *pb.JobSpec) bool {
+	return spec.GetSink().GetFiles() != nil || spec.GetFollow() != nil
+}
+
+// readResult copies a job's result to the output. If the job restarts with wider column types, and
+// the output is a file, it starts over.
+func (r *run) readResult(calls context.Context, job *pb.Job) error {
+	read := func() error {
+		result, err := r.client.Result(calls, job.GetId())
+		if err != nil {
+			return err
+		}
+		defer result.Close()
+		return r.Output.WriteResult(job, result)
+	}
+	err := read()
+	restarted := err != nil && !job.GetKept() && api.CodeOf(err) == api.Stale
+	if !restarted || !r.Output.CanReset() {
+		return err
+	}
+	if err := r.Output.Reset(); err != nil {
+		return err
+	}
+	return read()
+}
+
+// outcome returns the error that best explains how a job ended, or nil. readErr comes late in the
+// order, because a job that fails also breaks its result.
+func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
+	switch {
+	case r.Output != nil && r.Output.Err() != nil:
+		return fmt.Errorf("write the result: %w", r.Output.Err())
+	case job.GetState() == pb.JobState_JOB_STATE_CANCELLED:
+		return orInterrupted(ctx, cancelledError(job))
+	case job.GetState() == pb.JobState_JOB_STATE_FAILED:
+		return failureError("the job", job)
+	case readErr != nil:
+		return fmt.Errorf("read the result: %w", readErr)
+	case r.spec.GetFollow() != nil: // an interrupted stream stops cleanly, so its state is done
+		return context.Cause(ctx)
+	}
+	return nil
+}
+
+// failureError returns the error of a failed job. subject names the thing that failed.
+func failureError(subject string, job *pb.Job) error {
+	return &api.Error{Code: api.Failed, Message: subject + " failed: " + job.GetFailure().GetMessage(), Failure: job.GetFailure()}
+}
+
+// cancelledError returns the error of a cancelled job, with the reason from its notes.
+func cancelledError(job *pb.Job) error {
+	state := "cancelled"
+	if i := slices.IndexFunc(job.GetNotes(), func(note string) bool { return strings.HasPrefix(note, state) }); i >= 0 {
+		state = job.GetNotes()[i]
+	}
+	return api.Errorf(api.Cancelled, "the job was %s", state)
+}
+
+// report gathers the information that exists only after a job's end: its plan, its count of late
+// records, and its dead letters.
+func (r *run) report(calls context.Context, job *pb.Job) (err error) {
+	if r.Explain && isDone(job) {
+		r.summary.Explanation, err = r.client.Explain(calls, job.GetId())
+		return err
+	}
+	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()
+	if late := job.GetStats().GetCounters().GetCustom()["late"]; late > 0 && dropsLate {
+		r.notef("%s dropped; --late keeps windows open longer, and --keep-late sets such records aside",
+			view.Count(late, "late record was", "late records were"))
+	}
+	if !r.WantDeadLetters || recordsSetAside(job) == 0 || job.GetDeadLettersDropped() {
+		return nil
+	}
+	for letter, err := range r.client.DeadLetters(calls, job.GetId()) {
+		if err != nil {
+			return fmt.Errorf("read the job's bad records: %w", err)
+		}
+		letter.File = cmp.Or(r.copies[letter.GetFile()], letter.GetFile())
+		r.emit(&pb.Event{Kind: &pb.Event_DeadLetter{DeadLetter: letter}})
+	}
+	return nil
+}
+
+// watch emits a job's progress until the job ends.
+func (r *run) watch(calls context.Context, id string) error {
+	var idleSince atomic.Pointer[time.Time] // nil while a batch runs
+	idleSince.Store(new(time.Now()))
+	if r.WantWaiting {
+		defer background(calls, func(ctx context.Context) { r.explainWaits(ctx, id, &idleSince) })()
+	}
+	for job, err := range r.client.Watch(calls, id) {
+		if err != nil {
+			return cmp.Or(context.Cause(calls), err)
+		}
+		if job.GetStats().GetBatchesRunning() > 0 {
+			idleSince.Store(nil)
+		} else {
+			idleSince.CompareAndSwap(nil, new(time.Now()))
+		}
+		r.restoreNames(job)
+		r.latest.Store(job)
+		r.emit(&pb.Event{Kind: &pb.Event_Progress{Progress: job}})
+	}
+	return nil
+}
+
+// explainInterval is how long a job must be idle before the runner asks why, and how often it asks.
+const explainInterval = time.Second
+
+// explainWaits emits the reasons why an idle job waits, whenever they change.
+func (r *run) explainWaits(ctx context.Context, id string, idleSince *atomic.Pointer[time.Time]) {
+	var emitted []string
+	for ticks := time.Tick(explainInterval); ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticks:
+		}
+		var reasons []string
+		if since := idleSince.Load(); since != nil && time.Since(*since) >= explainInterval {
+			explanation, _ := r.client.AllowStale().Explain(ctx, id) // the watch reports a broken connection
+			reasons = explanation.GetWaiting()
+		}
+		if !slices.Equal(reasons, emitted) {
+			emitted = reasons
+			r.emit(&pb.Event{Kind: &pb.Event_Waiting{Waiting: &pb.Waiting{Reasons: reasons}}})
+		}
+	}
+}
+
+// cancel asks the coordinator to cancel the job; the watch then reports its end. The job may have
+// ended already.
+func (r *run) cancel(calls context.Context, reason string) {
+	id := r.latest.Load().GetId()
+	if _, err := r.client.Cancel(calls, id, reason); err != nil && api.CodeOf(err) != api.Conflict {
+		r.notef("job %s could not be cancelled: %v", id, err)
+	}
+}
+
+// cancelAfter cancels the job because of an interruption, after a delay.
+func (r *run) cancelAfter(ctx, calls context.Context, delay time.Duration) {
+	time.AfterFunc(delay, func() { r.cancel(calls, context.Cause(ctx).Error()) })
+	r.emitActivity(&pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_CANCELLING})
+}
+
+// followOnCluster follows a job on a cluster. An interruption cancels the job if cancelOnInterrupt
+// is set, and otherwise only ends the waiting.
+func (r *run) followOnCluster(ctx context.Context, job *pb.Job, cancelOnInterrupt bool) error {
+	r.latest.Store(job)
+	calls, endCalls := context.WithCancel(context.Background())
+	defer endCalls()
+	defer context.AfterFunc(ctx, func() {
+		if cancelOnInterrupt {
+			r.cancelAfter(ctx, calls, 0)
+		} else {
+			endCalls()
+		}
+	})()
+	var logs sync.WaitGroup
+	if r.WantProgramOutput && r.mayHaveLogs() {
+		logs.Go(func() { r.followLogs(calls, job.GetId()) })
+	}
+	err := r.follow(ctx, calls)
+	detached, ended := calls.Err() != nil, api.Ended(r.latest.Load().GetState())
+	if !ended {
+		endCalls()
+	}
+	logs.Wait()
+	switch {
+	case err == nil || !detached:
+		return err
+	case ended:
+		return context.Cause(ctx)
+	}
+	const advice = "stopped waiting, but job %s is still running; use millrace watch %[1]s or millrace cancel %[1]s"
+	return &interruptedError{fmt.Sprintf(advice, job.GetId()), context.Cause(ctx)}
+}
+
+// mayHaveLogs reports whether the job can have program output. Waiting for a job's last log lines
+// takes a second, which a query shouldn't pay.
+func (r *run) mayHaveLogs() bool {
+	if r.spec == nil || r.spec.GetFollow() != nil {
+		return true
+	}
+	isProgram := func(s *pb.Stage) bool { return s.GetCommand() != "" || s.GetPython() != "" }
+	return !r.Explain && slices.ContainsFunc(api.Stages(r.spec), isProgram)
+}
+
+// followLogs emits the output of a job's programs until the job ends.
+func (r *run) followLogs(calls context.Context, id string) {
+	for page, err := range r.client.Logs(calls, id, true) {
+		if err != nil && calls.Err() == nil {
+			r.notef("the programs' output is incomplete: %v", err)
+		}
+		for _, entry := range page.GetEntries() {
+			r.emitProgramOutput(entry)
+		}
+	}
+}

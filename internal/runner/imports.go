@@ -1,0 +1,71 @@
+package runner
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// importStatement matches "import a, b" and "from a import". Its groups capture the module names.
+var importStatement = regexp.MustCompile(`(?m)^[ \t]*(?:import[ \t]+([\w. \t,]+)|from[ \t]+([\w.]+)[ \t]+import)`)
+
+// localImports returns the files that a Python file imports from its own folder, directly or
+// indirectly. An imported package contributes all of its files. Installed modules are omitted.
+func localImports(path string) []string {
+	if filepath.Ext(path) != ".py" {
+		return nil
+	}
+	folder, found := filepath.Dir(path), []string{}
+	for queue := []string{path}; len(queue) > 0; queue = queue[1:] {
+		text, err := os.ReadFile(queue[0])
+		if err != nil {
+			continue // the error appears later, when the file is uploaded
+		}
+		for _, name := range importsOf(string(text)) {
+			for _, file := range moduleFiles(filepath.Join(folder, name)) {
+				if file == path || slices.Contains(found, file) {
+					continue
+				}
+				if found = append(found, file); filepath.Ext(file) == ".py" {
+					queue = append(queue, file)
+				}
+			}
+		}
+	}
+	return found
+}
+
+// importsOf returns the top-level modules that Python source code imports: a for "import a.b".
+func importsOf(text string) (names []string) {
+	for _, match := range importStatement.FindAllStringSubmatch(text, -1) {
+		for name := range strings.SplitSeq(match[1]+match[2], ",") {
+			name, _, _ = strings.Cut(strings.TrimSpace(name), " ") // drop "as alias"
+			if first, _, _ := strings.Cut(name, "."); first != "" {
+				names = append(names, first)
+			}
+		}
+	}
+	return names
+}
+
+// moduleFiles returns the file path.py if it exists, and otherwise the files in the folder path.
+func moduleFiles(path string) (files []string) {
+	if info, err := os.Stat(path + ".py"); err == nil && info.Mode().IsRegular() {
+		return []string{path + ".py"}
+	}
+	_ = filepath.WalkDir(path, func(file string, entry fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return nil // Python reports a missing file when it imports it
+		case entry.IsDir() && entry.Name() == "__pycache__":
+			return filepath.SkipDir
+		case entry.Type().IsRegular():
+			files = append(files, file)
+		}
+		return nil
+	})
+	return files
+}

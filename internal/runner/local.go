@@ -1,0 +1,148 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/worker/agent"
+)
+
+// Local configures a job that runs in this process.
+type Local struct {
+	// Slots is how many batches run at once.
+	Slots int
+	// MemoryBytes limits the memory of all running batches together.
+	MemoryBytes int64
+	// Functions are the Go functions that the job may name.
+	Functions *function.Registry
+	// Version is the version of the binary.
+	Version string
+	// Logger receives the logs of the embedded coordinator and worker.
+	Logger *slog.Logger
+
+	// Store is the folder or bucket URL that keeps the job's progress, so that a later run can
+	// continue the job. If it is empty, the job ends with the call.
+	Store string
+	// Key identifies the job in Store. If it is empty, the spec and the input files identify it.
+	Key string
+	// AllowBad makes a result final even if records were set aside. Otherwise such a job stays in
+	// Store, and the next run retries these records.
+	AllowBad bool
+}
+
+// Run runs a job in this process, and may change its spec. An interruption cancels the job, unless
+// it has a store.
+func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
+	r := newRun(nil, spec, o)
+	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
+	err := checkLocal(spec, local.Functions)
+	if err == nil {
+		err = temp.With(func(folder string) error { return r.runEmbedded(ctx, local, folder) })
+	}
+	r.summary.Local.PeakMemoryBytes, r.summary.Local.PeakChildMemoryBytes = peakMemory()
+	return r.end(ctx, err)
+}
+
+// checkLocal fails if a job needs something that this process lacks. A cluster would wait for a
+// suitable worker, but here no other worker will come.
+func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
+	if results := resultInputs(spec); len(results) > 0 {
+		return invalid("%s is the result of a job on a cluster: use millrace submit, or write ./%[1]s for a file of that name", results[0])
+	}
+	for _, stage := range api.Stages(spec) {
+		switch p := stage.GetProcessor().(type) {
+		case *pb.Stage_Sql, *pb.Stage_Repeat:
+			if !duckdb.Built {
+				return duckdb.ErrNotBuilt
+			}
+		case *pb.Stage_Function:
+			if _, ok := functions.Lookup(p.Function); !ok {
+				available := cmp.Or(strings.Join(functions.Names(), ", "),
+					"none; build your own binary that passes Go functions to cli.Main, or use --python")
+				return fmt.Errorf("no function %q in this program: it has %s", p.Function, available)
+			}
+		}
+	}
+	return nil
+}
+
+// runEmbedded starts a coordinator and a worker, runs the job on them, and stops them. folder
+// holds the temporary files.
+func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err error) {
+	if err := r.copyPipes(ctx, folder); err != nil {
+		return err
+	}
+	config := embedded.Config{
+		Slots: local.Slots, MemoryBytes: local.MemoryBytes, Folder: folder, Labels: r.spec.GetLabels(),
+		Functions: local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.Store != "",
+		WarmSQL: slices.ContainsFunc(api.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
+	}
+	var stored *storedRun
+	if local.Store != "" && !r.Explain {
+		if stored, err = r.openStored(ctx, local); err != nil {
+			return orInterrupted(ctx, err)
+		}
+		defer func() { err = cmp.Or(err, stored.close()) }()
+		config.Store = stored.folder
+	}
+	if r.spec.GetFollow() != nil {
+		config.Console = r.console(ctx, stored != nil)
+	}
+	if r.WantProgramOutput {
+		config.ProgramOutput = r.emitProgramOutput
+	}
+	cluster, err := embedded.Start(config)
+	if err != nil {
+		return err
+	}
+	r.client = cluster.Client
+	if stored != nil {
+		err = stored.follow(ctx, cluster)
+	} else {
+		err = r.runOnce(ctx, cluster.Alive())
+	}
+	return cmp.Or(err, cluster.Close())
+}
+
+// streamStopTimeout is how long an interrupted stream may take to write its last results.
+const streamStopTimeout = 3 * time.Second
+
+// runOnce submits and follows a job that has no store.
+func (r *run) runOnce(ctx, calls context.Context) error {
+	if err := r.submit(ctx, "", api.ReadOnce()); err != nil {
+		return orInterrupted(ctx, err)
+	}
+	defer context.AfterFunc(ctx, func() {
+		var delay time.Duration
+		if r.spec.GetFollow() != nil && r.latest.Load().GetState() == pb.JobState_JOB_STATE_RUNNING {
+			delay = streamStopTimeout
+		}
+		r.cancelAfter(ctx, calls, delay)
+	})()
+	return r.follow(ctx, calls)
+}
+
+// console connects a stream to standard input and to the output.
+func (r *run) console(ctx context.Context, resumable bool) *agent.Console {
+	c := &agent.Console{Results: &sinks.Writer{To: r.Output, Format: r.spec.GetSink().GetFormat()}, Resumable: resumable}
+	if r.spec.GetSource().GetStdin() {
+		c.Input = sources.NewPipe(r.Stdin)
+	}
+	if !resumable { // no later run will write the open windows, so an interruption closes them
+		c.Stop = ctx.Done()
+	}
+	return c
+}

@@ -1,0 +1,204 @@
+package output
+
+import (
+	"cmp"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// UnsupportedCompressions lists the extensions of compressed files that Millrace can't write.
+var UnsupportedCompressions = []string{".bz2", ".xz", ".lz4", ".zip"}
+
+// file is a single output file, as in `-o out.parquet`. The job knows nothing about it: the client
+// writes the result to a temporary file, and renames that file when the result is complete.
+type file struct {
+	path      string // as the user typed it
+	overwrite bool
+
+	target     string // path, with a symbolic link resolved
+	temp       *os.File
+	tempPath   string
+	unnamed    bool           // temp isn't linked to tempPath until commit
+	compressor io.WriteCloser // writes to temp; nil before the first write
+	unsent     int            // bytes since the last startWriteback
+	saved      fs.FileInfo    // nil until commit
+}
+
+// Create returns a Writer for the file at path, whose extension implies a format and a
+// compression. The file appears only at Commit. The caller must close the Writer.
+func Create(path string, overwrite bool) (*Writer, error) {
+	f := &file{path: path, overwrite: overwrite}
+	if ext := strings.ToLower(filepath.Ext(path)); slices.Contains(UnsupportedCompressions, ext) {
+		return nil, api.Errorf(api.Invalid, "can't write %s files: use .gz or .zst", ext)
+	} else if ext != f.extension() && source.FormatCalled(path) > pb.Format_FORMAT_JSON {
+		return nil, api.Errorf(api.Invalid, "can't write %s: only text, CSV and JSON can be compressed this way; remove %s", path, ext)
+	}
+	old, err := os.Stat(path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+	case err != nil:
+		return nil, err
+	case !old.Mode().IsRegular():
+		return nil, api.Errorf(api.Invalid, "%s is not a regular file: give --output a file name, or redirect standard output", path)
+	case !overwrite:
+		return nil, f.errExists()
+	}
+	if err := f.createTemp(old); err != nil {
+		return nil, fmt.Errorf("can't create a file in the folder %s: %w", filepath.Dir(f.target), cmp.Or(errors.Unwrap(err), err))
+	}
+	return &Writer{to: f, file: f}, nil
+}
+
+// CanReset reports whether Reset can take back the data that was written.
+func (w *Writer) CanReset() bool { return w.file != nil }
+
+// Reset discards all data that was written to a file.
+func (w *Writer) Reset() error {
+	if w.err == nil {
+		w.err = w.file.truncate()
+	}
+	return w.err
+}
+
+// Commit moves a file into place, after the whole result was written. It does nothing for a stream.
+func (w *Writer) Commit() error {
+	if w.file != nil && w.err == nil {
+		w.err = w.file.commit()
+	}
+	return w.err
+}
+
+// Saved describes the committed file. It returns nil if there is none.
+func (w *Writer) Saved() *pb.SavedOutput {
+	if w.file == nil || w.file.saved == nil {
+		return nil
+	}
+	return &pb.SavedOutput{Path: w.file.path, Bytes: w.file.saved.Size()}
+}
+
+// Close removes the temporary file, if there is one.
+func (w *Writer) Close() {
+	if w.file != nil {
+		w.file.temp.Close()
+		os.Remove(w.file.tempPath)
+	}
+}
+
+func (f *file) errExists() error {
+	return api.Errorf(api.Conflict, "%s already exists: add --overwrite to replace it", f.path)
+}
+
+// extension returns the file's extension without the compression, or "" for a nil file.
+func (f *file) extension() string {
+	if f == nil {
+		return ""
+	}
+	_, name := api.CompressionOf(strings.ToLower(f.path))
+	return filepath.Ext(name)
+}
+
+// delimiter returns the CSV delimiter for the file's extension, or 0 for a comma.
+func (f *file) delimiter() byte {
+	return map[string]byte{".tsv": '\t', ".tab": '\t', ".psv": '|'}[f.extension()]
+}
+
+// formatFor returns the file's format for a result that is produced in the given format. It returns
+// "" to keep the result unchanged: the lines of `--command 'jq -c .' -o out.json` already are JSON.
+func (f *file) formatFor(produced pb.Format) string {
+	named := source.FormatCalled(f.path)
+	linesToText := produced <= pb.Format_FORMAT_LINES && named <= pb.Format_FORMAT_JSON
+	textToLines := produced != pb.Format_FORMAT_ARROW && named == pb.Format_FORMAT_LINES
+	if linesToText || textToLines {
+		return ""
+	}
+	return api.ShortName(named)
+}
+
+// createTemp opens the temporary file, with the permissions of the file that it replaces, if any.
+func (f *file) createTemp(old fs.FileInfo) (err error) {
+	resolved, _ := filepath.EvalSymlinks(f.path) // empty for a new file
+	f.target = cmp.Or(resolved, f.path)
+	folder, _ := filepath.Split(f.target)
+	f.tempPath = folder + ".millrace-" + rand.Text() // input patterns skip names that start with a dot
+	mode := fs.FileMode(0o666)
+	if old != nil {
+		mode = old.Mode().Perm()
+	}
+	if f.temp, f.unnamed = createUnnamed(folder+".", mode); !f.unnamed {
+		f.temp, err = os.OpenFile(f.tempPath, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	}
+	return err
+}
+
+// writebackBytes is how much output accumulates before it is sent to the disk. The disk then works
+// while the job runs, so commit is fast.
+const writebackBytes = 8 << 20
+
+// Write appends to the temporary file, with the compression that the file's name implies.
+func (f *file) Write(p []byte) (n int, err error) {
+	if f.compressor == nil {
+		if f.compressor, err = sink.Compressed(f.temp, f.path, p); err != nil {
+			return 0, err
+		}
+	}
+	if f.unsent += len(p); f.unsent >= writebackBytes {
+		f.unsent = 0
+		startWriteback(f.temp)
+	}
+	return f.compressor.Write(p)
+}
+
+// commit syncs the temporary file and moves it into place.
+func (f *file) commit() error {
+	if _, err := f.Write(nil); err != nil { // an empty result still needs the compression's header
+		return err
+	}
+	if err := errors.Join(f.compressor.Close(), f.temp.Sync()); err != nil {
+		return err
+	}
+	if f.unnamed {
+		if err := linkUnnamed(f.temp, f.tempPath); err != nil {
+			return err
+		}
+	}
+	err := f.rename()
+	if err == nil {
+		f.saved, err = f.temp.Stat()
+	}
+	return err
+}
+
+// rename gives the temporary file its final name. Without --overwrite, a file that appeared while
+// the job ran is kept.
+func (f *file) rename() error {
+	if !f.overwrite {
+		if os.Link(f.tempPath, f.target) == nil {
+			return nil
+		}
+		if _, err := os.Lstat(f.target); err == nil { // otherwise the file system has no hard links
+			return f.errExists()
+		}
+	}
+	return os.Rename(f.tempPath, f.target)
+}
+
+// truncate empties the temporary file.
+func (f *file) truncate() (err error) {
+	if f.compressor != nil {
+		err, f.compressor = f.compressor.Close(), nil
+	}
+	_, seekErr := f.temp.Seek(0, io.SeekStart)
+	return errors.Join(err, seekErr, f.temp.Truncate(0))
+}

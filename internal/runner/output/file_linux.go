@@ -1,0 +1,29 @@
+package output
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+
+	"golang.org/x/sys/unix"
+)
+
+// createUnnamed opens a file without a name in folder, so that even a killed process leaves
+// nothing behind. It returns false if the system can't do that.
+func createUnnamed(folder string, mode fs.FileMode) (*os.File, bool) {
+	if _, err := os.Stat("/proc/self/fd"); err != nil { // linkUnnamed needs it
+		return nil, false
+	}
+	file, err := os.OpenFile(folder, os.O_WRONLY|unix.O_TMPFILE, mode)
+	return file, err == nil
+}
+
+// linkUnnamed gives a name to a file from createUnnamed.
+func linkUnnamed(file *os.File, path string) error {
+	return unix.Linkat(unix.AT_FDCWD, fmt.Sprint("/proc/self/fd/", file.Fd()), unix.AT_FDCWD, path, unix.AT_SYMLINK_FOLLOW)
+}
+
+// startWriteback sends a file's new data to the disk, and doesn't wait for it.
+func startWriteback(file *os.File) {
+	_ = unix.SyncFileRange(int(file.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) // Sync reports a failure
+}

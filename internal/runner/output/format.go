@@ -1,0 +1,169 @@
+package output
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+)
+
+// Values of Writer.Format.
+const (
+	CSV     = "csv"
+	JSON    = "json"
+	Parquet = "parquet"
+	// Table is for people. The client draws it from Arrow records; no job produces it.
+	Table = "table"
+)
+
+// Formats lists all values of Writer.Format.
+func Formats() []string { return append(jobFormats(), Table) }
+
+func jobFormats() []string { return api.ShortNames(pb.Format(0).Descriptor()) }
+
+// parseFormat returns the format with a short name, or FORMAT_UNSPECIFIED.
+func parseFormat(name string) pb.Format {
+	number, _ := api.ParseEnum(pb.Format(0).Descriptor(), name)
+	return pb.Format(number)
+}
+
+// Prepare chooses the writer's format for a job that hasn't started, and sets the format that the
+// job must produce in its spec. The registry has the Go functions that the job may name.
+func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
+	if spec.GetSink().GetFiles() != nil {
+		return w.prepareFolder(spec)
+	}
+	stages := api.Stages(spec)
+	last := stages[len(stages)-1]
+	records := makesRecords(last, functions)
+	if w.file != nil && records {
+		w.Format = cmp.Or(w.Format, w.file.formatFor(pb.Format_FORMAT_ARROW))
+	} else if w.file != nil {
+		w.Format = cmp.Or(w.Format, w.file.formatFor(last.GetCommandOptions().GetOutputFormat()))
+	}
+	w.Format = cmp.Or(w.Format, api.ShortName(spec.GetSink().GetFormat()))
+	if spec.GetFollow() != nil {
+		return w.prepareStream(spec, last, records)
+	}
+	declaredCSV := programWrites(last, pb.Format_FORMAT_CSV) && last.GetColumns() != ""
+	switch {
+	case w.Format != "":
+	case w.terminal != nil && (records || declaredCSV):
+		w.Format = Table
+	case records:
+		w.Format = CSV
+	default:
+		return nil // the program's bytes pass unchanged
+	}
+	SetJobFormat(spec, w.formatToProduce(last))
+	return nil
+}
+
+// prepareFolder passes the requested format on to the workers, which write the folder's files.
+func (w *Writer) prepareFolder(spec *pb.JobSpec) error {
+	if w.Format == Table {
+		return api.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(jobFormats(), ", "))
+	}
+	if w.Format != "" {
+		SetJobFormat(spec, parseFormat(w.Format))
+	}
+	return nil
+}
+
+// prepareStream chooses a format that can be written record by record.
+func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) error {
+	switch {
+	case w.Format != "":
+	case records || programWrites(last, pb.Format_FORMAT_CSV):
+		w.Format = CSV
+	case programWrites(last, pb.Format_FORMAT_JSON):
+		w.Format = JSON
+	}
+	if w.Format == Table || parseFormat(w.Format) > pb.Format_FORMAT_JSON {
+		return api.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream never ends: use lines, csv or json", w.Format)
+	}
+	SetJobFormat(spec, parseFormat(w.Format))
+	return nil
+}
+
+// SetJobFormat sets the format of a job's result in its spec.
+func SetJobFormat(spec *pb.JobSpec, format pb.Format) {
+	if spec.Sink == nil {
+		spec.Sink = &pb.Sink{}
+	}
+	spec.Sink.Format = format
+}
+
+// formatToProduce returns the format in which the job must deliver its result. It is Arrow if the
+// client has to encode the records itself.
+func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
+	// Workers write CSV only with commas, and the header needs columns that are known in advance.
+	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || programWrites(last, pb.Format_FORMAT_JSON)
+	clientCSV := w.Format == CSV && (unknownColumns || w.file.delimiter() != 0)
+	if w.Format == Table || w.Format == Parquet || clientCSV {
+		return pb.Format_FORMAT_ARROW
+	}
+	return parseFormat(w.Format)
+}
+
+// formatOfResult returns the format in which to write a result that the job has produced in
+// another, or the same, format. It returns "" for bytes that pass unchanged.
+func (w *Writer) formatOfResult(produced pb.Format) (string, error) {
+	format := w.Format
+	if w.file != nil && format == "" {
+		format = w.file.formatFor(produced)
+	}
+	isCSV := produced == pb.Format_FORMAT_CSV
+	switch {
+	case produced == pb.Format_FORMAT_ARROW:
+		return cmp.Or(format, w.defaultRecordFormat()), nil
+	case isCSV && w.file.delimiter() != 0:
+		return "", fmt.Errorf("the job's result is comma-separated: use .csv instead of %s", w.file.extension())
+	case isCSV && (format == "" || format == Table): // a table needs typed records
+		return CSV, nil
+	case format != "" && format != api.ShortName(produced):
+		return "", fmt.Errorf("the job's result is %s and can't be written as %s: use the job's format, or submit it again with another --output-format",
+			cmp.Or(api.ShortName(produced), "bytes"), format)
+	}
+	return format, nil
+}
+
+func (w *Writer) defaultRecordFormat() string {
+	if w.terminal != nil {
+		return Table
+	}
+	return CSV
+}
+
+// makesRecords reports whether a stage produces records with columns, and not text.
+func makesRecords(stage *pb.Stage, functions *function.Registry) bool {
+	switch p := stage.GetProcessor().(type) {
+	case *pb.Stage_Sql, *pb.Stage_Python:
+		return true
+	case *pb.Stage_Command:
+		return programWrites(stage, pb.Format_FORMAT_ARROW)
+	case *pb.Stage_Function:
+		info, ok := functions.Lookup(p.Function)
+		return ok && len(info.Columns) > 0
+	}
+	return false
+}
+
+// programWrites reports whether a stage is a program or a Python function whose output has the
+// given format.
+func programWrites(stage *pb.Stage, format pb.Format) bool {
+	switch {
+	case stage.GetPython() != "" && stage.GetPythonOptions().GetBatches():
+		return format == pb.Format_FORMAT_ARROW
+	case stage.GetPython() != "":
+		return format == pb.Format_FORMAT_JSON
+	case stage.GetCommand() == "":
+		return false
+	case stage.GetCommandOptions().GetWarm():
+		return format == pb.Format_FORMAT_ARROW
+	}
+	return format == stage.GetCommandOptions().GetOutputFormat()
+}

@@ -1,0 +1,119 @@
+package output
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"runtime"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// terminalRows is how many rows a table shows on a terminal, taken from its start and its end. In a
+// pipe, a table shows all rows.
+const terminalRows = 40
+
+// RecordWriter combines several sequences of Arrow records into one table, file or stream.
+type RecordWriter struct {
+	format  string
+	to      *Writer
+	encoder format.Encoder // nil until the first batch provides the schema
+	schema  *arrow.Schema
+}
+
+// Records returns a RecordWriter that encodes records in the writer's format.
+func (w *Writer) Records() *RecordWriter {
+	return &RecordWriter{format: cmp.Or(w.Format, w.defaultRecordFormat()), to: w}
+}
+
+// writeArrow writes a result that consists of Arrow streams.
+func (w *Writer) writeArrow(result *api.Result, as string) error {
+	records := &RecordWriter{format: as, to: w}
+	for stream, err := range result.Outputs() {
+		if err != nil {
+			return err
+		}
+		if err := records.Write(format.ArrowRecords(stream)); err != nil && !errors.Is(err, io.EOF) { // an output may have no bytes
+			return err
+		}
+	}
+	if records.encoder == nil { // an empty result still has a header
+		if err := records.start(format.SchemaOf(result.Header().GetColumns())); err != nil {
+			return err
+		}
+	}
+	return records.Close()
+}
+
+// Write encodes records. All batches must have the same columns.
+func (w *RecordWriter) Write(records processor.Records) error {
+	for batch, err := range records {
+		switch {
+		case err != nil:
+		case w.encoder == nil:
+			err = w.start(batch.Schema())
+		case !w.schema.Equal(batch.Schema()):
+			err = checkSameColumns(w.schema, batch.Schema())
+		}
+		if err == nil && batch.NumRows() > 0 {
+			err = w.encoder.Write(batch)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Close writes the end of the table or file, if any batch was written.
+func (w *RecordWriter) Close() error {
+	if w.encoder == nil {
+		return nil
+	}
+	return w.encoder.Close()
+}
+
+// start creates the encoder.
+func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
+	w.schema = schema
+	if w.format == Table {
+		options := format.TableOptions{MaxRows: math.MaxInt}
+		if terminal := w.to.terminal; terminal != nil {
+			options = format.TableOptions{Width: terminal.Width, MaxRows: terminalRows}
+		}
+		w.encoder = format.NewTable(w.to, schema, options)
+		return nil
+	}
+	file := w.to.file
+	options := format.EncoderOptions{
+		Header: true, Delimiter: file.delimiter(), ArrowFile: file != nil && file.extension() != ".arrows",
+		Threads: min(runtime.GOMAXPROCS(0), 8),
+	}
+	w.encoder, err = format.NewEncoder(parseFormat(w.format), w.to, schema, options)
+	return err
+}
+
+// checkSameColumns fails if two schemas differ in more than metadata. That happens when a program
+// returns different columns for different batches.
+func checkSameColumns(first, next *arrow.Schema) error {
+	one, other := describeColumns(first), describeColumns(next)
+	if one == other {
+		return nil
+	}
+	return fmt.Errorf("can't combine batches that have different columns: first (%s), then (%s); declare the columns with --columns", one, other)
+}
+
+func describeColumns(schema *arrow.Schema) string {
+	columns := make([]string, schema.NumFields())
+	for i, field := range schema.Fields() {
+		columns[i] = field.Name + " " + field.Type.String()
+	}
+	return strings.Join(columns, ", ")
+}

@@ -1,0 +1,95 @@
+package output
+
+import (
+	"bytes"
+	"encoding/csv"
+	"io"
+	"iter"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// writeCSV writes a CSV result below a header, because the job's outputs have none. If the job
+// fails before its first record, nothing is written.
+func (w *Writer) writeCSV(result *api.Result) error {
+	h := &headerWriter{w, format.NamesOf(result.Header().GetColumns())}
+	if err := concatenate(result.Outputs(), h); err != nil {
+		return err
+	}
+	return h.writeHeader()
+}
+
+// headerWriter writes a CSV header before the first data.
+type headerWriter struct {
+	to    io.Writer
+	names []string // nil once they are written
+}
+
+func (h *headerWriter) Write(p []byte) (int, error) {
+	if len(p) > 0 {
+		if err := h.writeHeader(); err != nil {
+			return 0, err
+		}
+	}
+	return h.to.Write(p)
+}
+
+func (h *headerWriter) writeHeader() error {
+	if len(h.names) == 0 {
+		return nil
+	}
+	header := [][]string{h.names}
+	h.names = nil
+	return csv.NewWriter(h.to).WriteAll(header)
+}
+
+// concatenate writes outputs one after the other. If an output is text without a final newline, it
+// adds one before the next output, so that two lines don't merge. Binary outputs stay unchanged.
+func concatenate(outputs iter.Seq2[io.Reader, error], to io.Writer) error {
+	w, buffer := &separator{to: to}, make([]byte, 256<<10)
+	for output, err := range outputs {
+		if err != nil {
+			return err
+		}
+		w.atStart = true
+		if _, err := io.CopyBuffer(w, output, buffer); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// tailBytes is how many bytes at the end of an output are examined to decide whether it is text.
+const tailBytes = 512
+
+// separator inserts the newlines between outputs.
+type separator struct {
+	to      io.Writer
+	atStart bool   // the next bytes start an output
+	tail    []byte // the last bytes that were written
+}
+
+func (s *separator) Write(p []byte) (int, error) {
+	if s.atStart && lacksNewline(s.tail) {
+		if _, err := s.to.Write([]byte{'\n'}); err != nil {
+			return 0, err
+		}
+	}
+	s.atStart, s.tail = false, append(s.tail, p[max(len(p)-tailBytes, 0):]...)
+	s.tail = append(s.tail[:0], s.tail[max(len(s.tail)-tailBytes, 0):]...)
+	return s.to.Write(p)
+}
+
+// lacksNewline reports whether tail is UTF-8 text that doesn't end with a line break.
+func lacksNewline(tail []byte) bool {
+	if n := len(tail); n == 0 || tail[n-1] == '\n' || tail[n-1] == '\r' {
+		return false
+	}
+	for len(tail) > tailBytes-utf8.UTFMax && !utf8.RuneStart(tail[0]) {
+		tail = tail[1:] // the tail starts inside a character
+	}
+	isBinary := func(c rune) bool { return c < ' ' && !bytes.ContainsRune([]byte("\t\n\r\x1b"), c) }
+	return utf8.Valid(tail) && !bytes.ContainsFunc(tail, isBinary)
+}

@@ -1,0 +1,252 @@
+package runner
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// Standard input and pipes can be read only once, but a batch may run several times. So a job reads
+// copies of them.
+
+const (
+	// stdinArg stands for standard input in a list of files.
+	stdinArg = "-"
+	// StdinName is the name of standard input in events and in the column filename.
+	StdinName = "/dev/stdin"
+)
+
+// ReadsStdin reports whether a job reads standard input.
+func ReadsStdin(spec *pb.JobSpec) bool {
+	return spec.GetSource().GetStdin() || slices.Contains(spec.GetSource().GetFiles(), stdinArg)
+}
+
+// pipeInputs returns the pipes among a job's input files and tables, such as /dev/fd/63 for <(…).
+// It maps each name to its path.
+func pipeInputs(spec *pb.JobSpec) map[string]string {
+	pipes := map[string]string{}
+	add := func(folder, name string) {
+		if info, err := os.Stat(absolute(folder, name)); err == nil && info.Mode()&fs.ModeNamedPipe != 0 {
+			pipes[name] = absolute(folder, name)
+		}
+	}
+	for _, name := range spec.GetTables() {
+		add("", name)
+	}
+	for _, name := range spec.GetSource().GetFiles() {
+		add(spec.GetSource().GetFolder(), name)
+	}
+	return pipes
+}
+
+// copyPipes replaces standard input and pipes in the job's spec with copies in folder. A stream
+// reads standard input directly.
+func (r *run) copyPipes(ctx context.Context, folder string) error {
+	s, pipes := ensureSource(r.spec), pipeInputs(r.spec)
+	isStream := r.spec.GetFollow() != nil
+	switch piped := slices.ContainsFunc(s.GetFiles(), func(name string) bool { return pipes[name] != "" }); {
+	case piped && isStream:
+		return invalid("a stream can follow a pipe only as standard input: write PROGRAM | millrace run --follow … -")
+	case piped && r.spec.GetSink().GetFiles().GetName() != "":
+		return invalid("--output-name names files after their inputs, but an input is a pipe: leave it out, or name input files")
+	}
+	switch {
+	case !ReadsStdin(r.spec):
+	case isStream:
+		s.Stdin, s.Files = true, nil
+	case s.GetStdin():
+		s.Stdin, s.Files, pipes[StdinName] = false, []string{StdinName}, stdinArg
+	default:
+		for i, name := range s.GetFiles() {
+			if name == stdinArg {
+				s.Files[i], pipes[StdinName] = StdinName, stdinArg
+			}
+		}
+	}
+	if len(pipes) == 0 {
+		return nil
+	}
+	if err := r.drainPipes(ctx, folder, pipes); err != nil {
+		return orInterrupted(ctx, err)
+	}
+	for name := range pipes {
+		replaceInput(r.spec, name, source.CopyPath(folder, name))
+	}
+	return nil
+}
+
+// drainPipes copies pipes to files in folder. It reads all pipes at once, because one program may
+// write to several. If standard input is a file, a link to that file replaces the copy.
+func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]string) error {
+	var copied atomic.Int64
+	names := slices.Sorted(maps.Keys(pipes))
+	defer r.startActivity(func() *pb.Activity {
+		return &pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_READING_PIPES, Inputs: names, BytesDone: copied.Load()}
+	})()
+	done := make(chan error, len(pipes))
+	for name, from := range pipes {
+		to := source.CopyPath(folder, name)
+		r.copies[to] = name
+		if file, ok := redirectedFile(r.Stdin); ok && from == stdinArg {
+			r.copies[file] = name
+			done <- errors.Join(os.MkdirAll(filepath.Dir(to), 0o700), os.Symlink(file, to))
+			continue
+		}
+		file, err := createCopy(to)
+		if err != nil {
+			return err
+		}
+		go func() {
+			err := errors.Join(r.copyPipe(from, &countingWriter{file, &copied}), file.Close())
+			if err != nil {
+				err = fmt.Errorf("read %s: %w", name, err)
+			}
+			done <- err
+		}()
+	}
+	for range pipes {
+		select {
+		case <-ctx.Done(): // a read can't be cancelled, so its goroutine is left behind
+			return ctx.Err()
+		case err := <-done:
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (r *run) copyPipe(from string, to io.Writer) (err error) {
+	pipe := r.Stdin
+	if from != stdinArg {
+		if pipe, err = os.Open(from); err != nil {
+			return err
+		}
+		defer pipe.Close()
+	}
+	_, err = io.Copy(to, pipe)
+	return err
+}
+
+// createCopy creates the file for the copy of an input, and its folder.
+func createCopy(path string) (*os.File, error) {
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return nil, err
+	}
+	return os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+}
+
+// restoreNames replaces the paths of copies in a job's messages with the names that the user knows.
+func (r *run) restoreNames(job *pb.Job) {
+	f := job.GetFailure()
+	for path, name := range r.copies {
+		if f != nil {
+			f.Message, f.Detail = strings.ReplaceAll(f.Message, path, name), strings.ReplaceAll(f.Detail, path, name)
+		}
+		for _, bad := range slices.Concat(f.GetBadRecords(), job.GetStats().GetSkipped()) {
+			if bad.File == path {
+				bad.File = name
+			}
+		}
+	}
+}
+
+// redirectedFile returns the path of the file that standard input comes from, if it is a regular
+// file and still unread.
+func redirectedFile(stdin *os.File) (string, bool) {
+	path, err := os.Readlink(fmt.Sprintf("/proc/self/fd/%d", stdin.Fd()))
+	if err != nil {
+		return "", false
+	}
+	offset, err := stdin.Seek(0, io.SeekCurrent)
+	if err != nil || offset != 0 {
+		return "", false
+	}
+	opened, err := stdin.Stat()
+	if err != nil || !opened.Mode().IsRegular() {
+		return "", false
+	}
+	named, err := os.Stat(path) // the file may have been deleted or replaced
+	return path, err == nil && os.SameFile(opened, named)
+}
+
+type countingWriter struct {
+	to      io.Writer
+	written *atomic.Int64
+}
+
+func (c *countingWriter) Write(p []byte) (int, error) {
+	n, err := c.to.Write(p)
+	c.written.Add(int64(n))
+	return n, err
+}
+
+// inlineStdin puts the lines of standard input into the job's spec, so that a small input needs no
+// upload.
+func (r *run) inlineStdin(ctx context.Context) error {
+	s := r.spec.GetSource()
+	switch {
+	case len(s.GetFiles()) > 1:
+		return cantInline("it is combined with files")
+	case s.GetRecordStart() != "":
+		return cantInline("its records have several lines")
+	case s.GetCompression() > pb.Compression_COMPRESSION_NONE:
+		return cantInline("it is compressed")
+	case !slices.Contains([]pb.Format{pb.Format_FORMAT_UNSPECIFIED, pb.Format_FORMAT_LINES, pb.Format_FORMAT_JSON}, s.GetFormat()):
+		return cantInline("it is " + api.ShortName(s.GetFormat()) + ", not lines")
+	}
+	data, err := readAll(ctx, io.LimitReader(r.Stdin, api.MaxInlineBytes+1))
+	switch {
+	case err != nil:
+		return fmt.Errorf("read standard input: %w", err)
+	case len(data) > api.MaxInlineBytes:
+		return cantInline("it is larger than 1 MiB")
+	case len(data) == 0:
+		return cantInline("it is empty")
+	case bytes.ContainsRune(data, 0):
+		return cantInline("it is not text")
+	}
+	s.Files, s.Stdin, s.Records = nil, false, strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
+	if r.spec.Batch == nil {
+		r.spec.Batch = &pb.Batching{}
+	}
+	if b := r.spec.Batch; b.GetBatches() == 0 && b.GetRecords() == 0 && b.GetBytes() == 0 {
+		b.Batches = 1 // as in a local run, which treats a small input as one file
+	}
+	return nil
+}
+
+func cantInline(reason string) error {
+	return invalid("can't send standard input with the job: %s\n"+
+		"Add --upload, save it to a file that the workers can read, or use millrace run.", reason)
+}
+
+// readAll is like io.ReadAll, but returns when ctx ends.
+func readAll(ctx context.Context, from io.Reader) ([]byte, error) {
+	var data bytes.Buffer
+	done := make(chan error, 1)
+	go func() {
+		_, err := data.ReadFrom(from)
+		done <- err
+	}()
+	select {
+	case <-ctx.Done(): // a read can't be cancelled, so its goroutine is left behind
+		return nil, ctx.Err()
+	case err := <-done:
+		return data.Bytes(), err
+	}
+}

@@ -1,0 +1,252 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/open"
+	"github.com/millrace/millrace/internal/view"
+)
+
+const (
+	// storedKey is the idempotency key of a stored job. It is constant, because each job has its
+	// own folder.
+	storedKey = "run"
+	// storedKeepFor keeps a stored job until a run removes it.
+	storedKeepFor = 10 * 365 * 24 * time.Hour
+	// cleanupTimeout limits the removal of a finished job from the store.
+	cleanupTimeout = time.Minute
+)
+
+var deterministic = proto.MarshalOptions{Deterministic: true}
+
+// storedRun is a local run with a store. Its job stays in the store until it is finished, and the
+// next run of the same command continues it.
+type storedRun struct {
+	*run
+	local   Local
+	folder  store.Store // this job's part of the store
+	claim   *claim      // nil if the job holds no key and no output folder
+	retried bool        // this run has retried an earlier run's job
+	cleanup cleanup
+}
+
+// cleanup is what a stored run does with the store when it ends.
+type cleanup int
+
+const (
+	// touchNothing applies if the run never owned the job, or another run has taken it over.
+	touchNothing cleanup = iota
+	// keepJob releases the claim, and leaves the job for the next run.
+	keepJob
+	// removeJob deletes the job and its claim.
+	removeJob
+)
+
+// openStored opens the job's folder in the store. It first removes an earlier, different job that
+// holds the same key or output folder.
+func (r *run) openStored(ctx context.Context, local Local) (*storedRun, error) {
+	if len(r.copies) > 0 {
+		return nil, invalid("--store doesn't work with standard input or pipes, which can't be read twice: save the input to a file first")
+	}
+	identity := []byte(local.Key)
+	if local.Key == "" {
+		var err error
+		if identity, err = jobIdentity(ctx, r.spec, local.Version); err != nil {
+			return nil, err
+		}
+	}
+	all, err := open.Store(ctx, local.Store)
+	if err != nil {
+		return nil, err
+	}
+	folder := fmt.Sprintf("%s%x", store.RunsPrefix, sha256.Sum256(identity))
+	claim, err := r.makeClaim(ctx, all, folder, local.Key)
+	if err != nil {
+		return nil, errors.Join(err, all.Close())
+	}
+	return &storedRun{run: r, local: local, folder: store.Under(all, folder), claim: claim}, nil
+}
+
+// jobIdentity returns bytes that are equal for two runs of the same job on the same files. A
+// stream's identity is only its name, source and sink, so that a changed query replaces the stream.
+func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte, error) {
+	workDir, err := filepath.Abs(".")
+	if err != nil {
+		return nil, err
+	}
+	if spec.GetFollow() != nil {
+		route := &pb.JobSpec{Name: spec.GetName(), Source: spec.GetSource(), Sink: spec.GetSink()}
+		return deterministic.MarshalAppend([]byte(workDir+"\n"), route)
+	}
+	parts := []proto.Message{spec}
+	if api.HasInput(spec) {
+		files, err := source.List(ctx, spec.GetSource(), source.Options{})
+		if err != nil {
+			return nil, err
+		}
+		parts = append(parts, &pb.Plan{Fragments: files})
+	}
+	for _, table := range api.Tables(spec) {
+		if files, err := source.List(ctx, table.GetSource(), source.Options{}); err == nil { // the job reports a missing table
+			parts = append(parts, &pb.Plan{Fragments: files})
+		}
+	}
+	identity := []byte(version + "\n" + workDir + "\n")
+	for _, part := range parts {
+		if identity, err = deterministic.MarshalAppend(identity, part); err != nil {
+			return nil, err
+		}
+	}
+	return identity, nil
+}
+
+// follow starts or continues the job, and follows it. An interruption stops the cluster, and leaves
+// the job in the store.
+func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error {
+	err := cluster.Wait(ctx)
+	if err == nil {
+		err = s.resume(ctx)
+	}
+	if err == nil {
+		s.cleanup = keepJob
+		defer context.AfterFunc(ctx, func() { cluster.Cancel(context.Cause(ctx)) })()
+		err = s.run.follow(ctx, cluster.Alive())
+		if s.isFinished(s.latest.Load()) {
+			s.cleanup = removeJob
+		}
+	}
+	if errors.Is(context.Cause(cluster.Alive()), embedded.ErrTakenOver) {
+		s.cleanup = touchNothing
+	}
+	s.summary.Local.Resumable = s.cleanup == keepJob
+	if err != nil && ctx.Err() != nil && s.cleanup != removeJob {
+		return &interruptedError{"interrupted: run the same command again to continue", context.Cause(ctx)}
+	}
+	return err
+}
+
+// resume submits the job, or finds the job of an earlier run and retries its unfinished work.
+func (s *storedRun) resume(ctx context.Context) error {
+	if s.spec.GetFollow() != nil {
+		return s.resumeStream(ctx)
+	}
+	if err := s.submit(ctx, storedKey, api.KeepFor(storedKeepFor)); err != nil {
+		if others, _ := s.client.List(ctx, 1); len(others) > 0 && api.CodeOf(err) == api.Invalid {
+			return invalid("--key %q belongs to a stream or another job in this store: choose another --key", s.local.Key)
+		}
+		return err
+	}
+	job := s.latest.Load()
+	if err := s.claim.hold(context.WithoutCancel(ctx), job.GetId()); err != nil {
+		return err
+	}
+	s.cleanup = keepJob
+	if s.hasWorkLeft(job) {
+		retry, err := s.client.Retry(ctx, job.GetId())
+		if err != nil {
+			return err
+		}
+		job, s.retried = retry.GetJob(), true
+		s.latest.Store(job)
+	}
+	if done := job.GetStats().GetBatchesDone(); done > 0 {
+		s.notef("continuing an earlier run: %s done", view.Count(done, "batch is", "batches are"))
+		if s.local.Key != "" {
+			s.notef("with --key, the input is that of the first run: new files and changes to finished files are ignored; another --key starts anew")
+		}
+	}
+	return nil
+}
+
+// resumeStream continues the stored stream. It replaces the stream if that has ended or its spec
+// has changed.
+func (s *storedRun) resumeStream(ctx context.Context) error {
+	earlier, err := s.client.List(ctx, 0) // newest first
+	if err != nil {
+		return err
+	}
+	keep := api.KeepFor(storedKeepFor)
+	if len(earlier) == 0 {
+		if len(s.spec.GetSource().GetFiles()) > 1 && s.local.Key == "" {
+			s.notef("reading from the start: a later run continues only if it names the same files; quote patterns, or give --key")
+		}
+		return s.submit(ctx, keyAfter(earlier), keep)
+	}
+	if !api.Ended(earlier[0].GetState()) {
+		// Submitting with the newest job's key succeeds only if the spec is unchanged.
+		if err := s.submit(ctx, keyAfter(earlier[1:]), keep); err == nil || api.CodeOf(err) != api.Invalid {
+			return err
+		}
+	}
+	// A job that failed before its first checkpoint has no position to continue from.
+	hasCheckpoint := func(j *pb.Job) bool { return j.GetStats().GetBatchesDone() > 0 }
+	replaced := earlier[max(0, slices.IndexFunc(earlier, hasCheckpoint))]
+	if !isDone(replaced) {
+		s.notef("continuing from the last checkpoint of job %s", replaced.GetId())
+	}
+	err = s.submit(ctx, keyAfter(earlier), keep, api.Replacing(replaced.GetId()))
+	for _, old := range earlier[1:] { // earlier[0] stays, because the new job's key names it
+		if err == nil && old != replaced && api.Ended(old.GetState()) {
+			err = s.client.Remove(ctx, old.GetId())
+		}
+	}
+	return err
+}
+
+// keyAfter returns the key of the stream that succeeds the given jobs, which are newest first.
+func keyAfter(earlier []*pb.Job) string {
+	if len(earlier) == 0 {
+		return storedKey
+	}
+	return storedKey + "-after-" + earlier[0].GetId()
+}
+
+// hasWorkLeft reports whether a run retries an ended job. Committed files are final, and so is a
+// result whose bad records the user accepts.
+func (s *storedRun) hasWorkLeft(job *pb.Job) bool {
+	return job.GetRetriable() && (!isDone(job) || s.readsResult() && !s.local.AllowBad)
+}
+
+// isFinished reports whether no later run needs the job.
+func (s *storedRun) isFinished(job *pb.Job) bool {
+	if s.spec.GetFollow() != nil || !api.Ended(job.GetState()) { // the next run of a stream needs its checkpoint
+		return false
+	}
+	// If a retry still finds files missing or changed, the next run starts over.
+	class := job.GetFailureClass()
+	hopeless := s.retried && (class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE)
+	if s.hasWorkLeft(job) && job.GetStats().GetBatchesDone() > 0 && !hopeless {
+		return false
+	}
+	return !s.undelivered || errors.Is(s.Output.Err(), syscall.EPIPE) // a reader that closes its pipe has enough
+}
+
+// close cleans up after the cluster has stopped, and closes the store.
+func (s *storedRun) close() (err error) {
+	ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
+	defer cancel()
+	switch s.cleanup {
+	case keepJob:
+		err = s.claim.release(ctx)
+	case removeJob:
+		if err = store.DeleteAll(ctx, s.folder, ""); err == nil {
+			err = s.claim.delete(ctx)
+		}
+	}
+	return cmp.Or(err, s.folder.Close())
+}

@@ -1,0 +1,182 @@
+package runner
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/telemetry"
+)
+
+// Submission configures a job that runs on a cluster.
+type Submission struct {
+	// Key is the idempotency key; it may be empty.
+	Key string
+	// Request holds further options of the request, such as the user.
+	Request []api.SubmitOption
+	// Upload sends the job's input, tables and programs to the cluster.
+	Upload bool
+	// Wait follows the job to its end, and reads its result.
+	Wait bool
+	// CancelOnInterrupt cancels the job on an interruption. Otherwise the job keeps running.
+	CancelOnInterrupt bool
+}
+
+// Submit submits a job to a cluster, and may change its spec.
+func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submission, o Options) error {
+	r := newRun(client, spec, o)
+	if err := r.submitWithInputs(ctx, s); err != nil {
+		return r.end(ctx, orInterrupted(ctx, err))
+	}
+	if !s.Wait && !r.Explain {
+		return r.end(ctx, nil)
+	}
+	job := r.latest.Load()
+	err := r.followOnCluster(ctx, job, s.CancelOnInterrupt)
+	if r.Explain {
+		_ = client.Remove(ctx, job.GetId()) // otherwise the job stays in the list until it expires
+	}
+	return r.end(ctx, err)
+}
+
+// submitWithInputs makes the job's inputs available to the workers, and submits the job.
+func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
+	if err := checkClusterInputs(r.spec, s.Upload); err != nil {
+		return err
+	}
+	if ReadsStdin(r.spec) && !s.Upload {
+		if err := r.inlineStdin(ctx); err != nil {
+			return err
+		}
+	}
+	if err := makePathsAbsolute(r.spec); err != nil {
+		return err
+	}
+	if !s.Upload && len(resultInputs(r.spec)) == 0 {
+		return r.submitToCluster(ctx, s)
+	}
+	return temp.With(func(folder string) error {
+		if err := r.copyPipes(ctx, folder); err != nil {
+			return err
+		}
+		toUpload, err := r.copyResults(ctx, folder)
+		if err != nil {
+			return err
+		}
+		if s.Upload {
+			toUpload = r.spec
+		}
+		files, err := collectUploads(ctx, toUpload)
+		if err != nil {
+			return err
+		}
+		return r.submitWithUploads(ctx, s, files, folder)
+	})
+}
+
+func (r *run) submitToCluster(ctx context.Context, s Submission, more ...api.SubmitOption) error {
+	ctx, span := telemetry.StartSpan(ctx, "submit")
+	defer span.End()
+	return r.submit(ctx, s.Key, append(more, s.Request...)...)
+}
+
+// submit sends the job to the coordinator, and stores the answer in r.latest.
+func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
+	r.started = time.Now()
+	if r.Output.CanReset() {
+		options = append(options, api.Rereading())
+	}
+	var job *pb.Job
+	if r.Explain {
+		job, err = r.client.Plan(ctx, r.spec, options...)
+	} else {
+		job, err = r.client.Submit(ctx, r.spec, key, options...)
+	}
+	r.latest.Store(job)
+	return err
+}
+
+// checkClusterInputs fails if a job names pipes or earlier results that its workers can't get.
+func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
+	isStream := spec.GetFollow() != nil
+	for pipe := range pipeInputs(spec) {
+		if !upload || isStream {
+			return invalid("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is no stream", pipe)
+		}
+	}
+	if results := resultInputs(spec); len(results) > 0 && isStream {
+		return invalid("a stream can't read %s: save the result to a file with millrace result, and name that file", results[0])
+	}
+	files := spec.GetSource().GetFiles()
+	for _, file := range files {
+		if !upload && IsResult(file) != IsResult(files[0]) {
+			return invalid("the input has both files and the result of a job: add --upload to upload the files too, or make the result a table")
+		}
+	}
+	return nil
+}
+
+// makePathsAbsolute resolves a job's relative paths against the working directory, because they
+// mean nothing on another machine.
+func makePathsAbsolute(spec *pb.JobSpec) error {
+	workDir, err := os.Getwd()
+	if err != nil {
+		return fmt.Errorf("find the working directory: %w", err)
+	}
+	queryNamesFiles := len(api.Tables(spec)) > len(spec.GetTables())
+	if len(spec.GetSource().GetFiles()) > 0 || queryNamesFiles {
+		s := ensureSource(spec)
+		s.Folder = filepath.Clean(absolute(workDir, s.GetFolder()))
+	}
+	for name, path := range spec.GetTables() {
+		if !IsResult(path) {
+			spec.Tables[name] = filepath.Clean(source.Below(&pb.Source{Folder: workDir}, path))
+		}
+	}
+	for _, stage := range api.Stages(spec) {
+		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) {
+			p.Python = filepath.Join(workDir, p.Python)
+		}
+	}
+	if files := spec.GetSink().GetFiles(); files != nil {
+		files.Folder = filepath.Clean(absolute(workDir, files.GetFolder()))
+	}
+	return nil
+}
+
+// absolute resolves a path against a folder. It leaves absolute paths and URLs unchanged.
+func absolute(folder, path string) string {
+	if filepath.IsAbs(path) || strings.Contains(path, "://") {
+		return path
+	}
+	return filepath.Join(folder, path)
+}
+
+// ensureSource returns a job's source, and creates it if necessary.
+func ensureSource(spec *pb.JobSpec) *pb.Source {
+	if spec.Source == nil {
+		spec.Source = &pb.Source{}
+	}
+	return spec.Source
+}
+
+// replaceInput replaces a path among a job's input files and tables.
+func replaceInput(spec *pb.JobSpec, old, path string) {
+	for i, file := range spec.GetSource().GetFiles() {
+		if file == old {
+			spec.Source.Files[i] = path
+		}
+	}
+	for table, file := range spec.GetTables() {
+		if file == old {
+			spec.Tables[table] = path
+		}
+	}
+}

@@ -1,0 +1,39 @@
+package runner
+
+import (
+	"io/fs"
+	"path/filepath"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/sink"
+)
+
+// summarize records an ended job's wall time, and where its result is.
+func (r *run) summarize(job *pb.Job) {
+	r.summary.WallTime = durationpb.New(time.Since(r.started))
+	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {
+	case !isDone(job) || r.Explain:
+	case folder != "":
+		r.summary.Output = &pb.SavedOutput{Path: folder, Bytes: job.GetStats().GetCounters().GetBytesOut(), Files: countResultFiles(folder)}
+	case r.Output != nil:
+		r.summary.Output = r.Output.Saved()
+	}
+}
+
+// countResultFiles counts the files in an output folder. It returns 0 if this machine can't read
+// the folder.
+func countResultFiles(folder string) (files int64) {
+	err := filepath.WalkDir(folder, func(_ string, entry fs.DirEntry, err error) error {
+		if err == nil && !entry.IsDir() && entry.Name() != sink.SuccessMark {
+			files++
+		}
+		return err
+	})
+	if err != nil {
+		return 0
+	}
+	return files
+}

@@ -1,0 +1,252 @@
+package runner
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+const (
+	// cancelTimeout limits the time for cancelling a job whose upload has failed.
+	cancelTimeout = 5 * time.Second
+	// maxReasonBytes limits the reason for that cancellation.
+	maxReasonBytes = 1_000
+)
+
+// submitWithUploads submits the job and sends its files. If the upload fails, it cancels the job.
+// folder holds the copies of pipes and earlier results.
+func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.Upload, folder string) (err error) {
+	declared := files
+	if s.Key != "" {
+		if declared, err = r.withStablePaths(files, folder); err != nil {
+			return err
+		}
+	}
+	// The submission outlasts an interruption, because cancelling the job needs its ID.
+	submitting, stop := withGracePeriod(ctx, cancelTimeout)
+	defer stop()
+	if err := r.submitToCluster(submitting, s, api.With(declared)); err != nil || !r.latest.Load().GetUploading() {
+		return err
+	}
+	if err = orInterrupted(ctx, r.upload(ctx, files)); err == nil {
+		return nil
+	}
+	reason := err.Error()
+	if ctx.Err() == nil {
+		reason = "the client could not upload its files: " + reason
+	}
+	cancelling, cancel := context.WithTimeout(context.Background(), cancelTimeout)
+	defer cancel()
+	r.cancel(cancelling, api.Clip(reason, maxReasonBytes))
+	return err
+}
+
+// withGracePeriod returns a context that ends a grace period after ctx.
+func withGracePeriod(ctx context.Context, grace time.Duration) (context.Context, func()) {
+	longer, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, func() { time.AfterFunc(grace, func() { cancel(context.Cause(ctx)) }) })
+	return longer, func() { stop(); cancel(nil) }
+}
+
+// upload sends the files that the job waits for.
+func (r *run) upload(ctx context.Context, files []*pb.Upload) error {
+	var sent atomic.Int64
+	total := uploadBytes(files)
+	defer r.startActivity(func() *pb.Activity {
+		return &pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_UPLOADING, BytesDone: sent.Load(), BytesTotal: total}
+	})()
+	return r.client.Upload(ctx, r.latest.Load().GetId(), files, func(n int64) { sent.Add(n) })
+}
+
+// uploadBytes returns the number of bytes to send. A file that is listed twice is sent once.
+func uploadBytes(files []*pb.Upload) (total int64) {
+	for _, f := range files {
+		if f.GetSameAs() == 0 {
+			total += f.GetSizeBytes()
+		}
+	}
+	return total
+}
+
+// withStablePaths returns the uploads as the job should declare them, and updates the spec to match.
+//
+// The coordinator accepts a repeated key only for an identical submission. The copy of a pipe or of
+// an earlier result has a random path and a new modification time in every run. So the job declares
+// it without a time, and under a path that derives from its content.
+func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, error) {
+	declared := slices.Clone(files)
+	for i, file := range files {
+		copyPath := source.CopyPath(folder, file.GetName())
+		name, isCopy := r.copies[copyPath]
+		if !isCopy {
+			continue
+		}
+		if file.GetPath() == copyPath { // otherwise standard input is a file, whose own path is stable
+			sum, err := hashFile(copyPath)
+			if err != nil {
+				return nil, err
+			}
+			stable := proto.CloneOf(file)
+			stable.Path = source.CopyPath(fmt.Sprintf("/%x", sum), file.GetName())
+			stable.Sha256, stable.ModifiedUnixNanos = sum, 0
+			declared[i], r.copies[stable.GetPath()] = stable, name
+		}
+		replaceInput(r.spec, copyPath, declared[i].GetPath())
+	}
+	return declared, nil
+}
+
+func hashFile(path string) ([]byte, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	sum := sha256.New()
+	_, err = io.Copy(sum, file)
+	return sum.Sum(nil), err
+}
+
+// uploadList collects the files that a job needs and its workers can't see.
+type uploadList struct {
+	workDir  string
+	files    []*pb.Upload
+	numbers  map[string]uint32 // each file's index from 1, by its path with links resolved
+	programs map[string]bool   // the names of the programs' files
+}
+
+func newUploadList(workDir string) *uploadList {
+	return &uploadList{workDir: workDir, numbers: map[string]uint32{}, programs: map[string]bool{}}
+}
+
+// collectUploads lists a job's input files, tables and programs.
+func collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Upload, error) {
+	workDir, err := os.Getwd()
+	if err != nil {
+		return nil, err
+	}
+	u := newUploadList(workDir)
+	if len(spec.GetSource().GetFiles()) > 0 {
+		inputs, err := source.List(ctx, spec.GetSource(), source.Options{})
+		if err != nil {
+			return nil, invalid("%v", err)
+		}
+		for _, f := range inputs {
+			u.add(uploadOf(f))
+		}
+	}
+	if spec.GetFollow() == nil { // a stream reloads its tables when they change
+		u.addTables(ctx, api.Tables(spec))
+	}
+	for _, stage := range api.Stages(spec) {
+		if err := u.addPrograms(stage); err != nil {
+			return nil, err
+		}
+	}
+	return u.files, nil
+}
+
+func uploadOf(f *pb.Fragment) *pb.Upload {
+	return &pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()}
+}
+
+// add adds a file. If the list has the same file under another name, its content is sent only once.
+func (u *uploadList) add(file *pb.Upload) {
+	resolved, err := filepath.EvalSymlinks(file.GetPath())
+	if err != nil {
+		resolved = file.GetPath()
+	}
+	if file.SameAs = u.numbers[resolved]; file.SameAs == 0 {
+		u.numbers[resolved] = uint32(len(u.files) + 1)
+	}
+	u.files = append(u.files, file)
+}
+
+// addTables adds the tables that exist on this machine. The workers may have the others.
+func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table) {
+	for _, table := range tables {
+		files, _ := source.List(ctx, table.GetSource(), source.Options{}) // the job reports a missing table
+		for _, f := range files {
+			file := uploadOf(f)
+			file.Table, file.TableName = true, table.GetName()
+			u.add(file)
+		}
+	}
+}
+
+// addPrograms adds the files that a stage's program needs: the relative paths in its command, or a
+// Python file and the modules that it imports from its folder.
+func (u *uploadList) addPrograms(stage *pb.Stage) error {
+	if path, function, ok := api.SplitPython(stage.GetPython()); ok {
+		if len(localImports(path)) == 0 {
+			return nil // the spec contains the file's text
+		}
+		if err := u.addWithImports(path); err != nil {
+			return err
+		}
+		relative, err := filepath.Rel(u.workDir, path)
+		stage.Processor = &pb.Stage_Python{Python: relative + ":" + function}
+		return err
+	}
+	for _, word := range commandWords(stage) {
+		if !strings.HasPrefix(word, "./") && !strings.HasPrefix(word, "../") {
+			continue
+		}
+		if info, err := os.Stat(word); err != nil || !info.Mode().IsRegular() {
+			continue // the program may create this file
+		}
+		if err := u.addWithImports(word); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addWithImports adds a program's file and, for a Python file, its local modules.
+func (u *uploadList) addWithImports(path string) error {
+	for _, file := range append(localImports(path), path) {
+		if err := u.addProgramFile(file); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (u *uploadList) addProgramFile(path string) error {
+	path = absolute(u.workDir, path)
+	name, err := filepath.Rel(u.workDir, path)
+	if err != nil || !filepath.IsLocal(name) {
+		return invalid("can't upload %s, because it is outside the working directory: run the command from a folder that contains it", path)
+	}
+	if u.programs[name] {
+		return nil
+	}
+	u.programs[name] = true
+	info, err := os.Stat(path)
+	if err == nil {
+		u.add(&pb.Upload{Path: path, Name: name, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Program: true})
+	}
+	return err
+}
+
+// commandWords splits a stage's command into words.
+func commandWords(stage *pb.Stage) []string {
+	if !stage.GetCommandOptions().GetShell() {
+		words, _ := api.SplitCommand(stage.GetCommand()) // api.Check reports a malformed command
+		return words
+	}
+	return strings.FieldsFunc(stage.GetCommand(), func(c rune) bool { return strings.ContainsRune(" \t\n;|&()<>\"'`$={}", c) })
+}

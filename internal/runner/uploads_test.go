@@ -1,0 +1,86 @@
+package runner
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// A file that a command names with ./ is uploaded once. Missing files and other paths are not.
+func TestProgramsOfACommand(t *testing.T) {
+	folder := t.TempDir()
+	t.Chdir(folder)
+	for _, name := range []string{"run", "rules", "other"} {
+		if err := os.WriteFile(name, []byte(name), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for command, shell := range map[string]bool{"./run -f './rules' ./made other /bin/sh ./run": false, "cat | ./run >./made; (./rules)": true} {
+		u := newUploadList(folder)
+		stage := &pb.Stage{Processor: &pb.Stage_Command{Command: command}, CommandOptions: &pb.CommandOptions{Shell: shell}}
+		if err := u.addPrograms(stage); err != nil {
+			t.Fatal(err)
+		}
+		if len(u.files) != 2 || u.files[0].GetName() != "run" || u.files[1].GetName() != "rules" || !u.files[1].GetProgram() || uploadBytes(u.files) != 8 {
+			t.Errorf("%s: %v", command, u.files)
+		}
+	}
+	u := newUploadList(filepath.Join(folder, "below"))
+	if err := u.addPrograms(&pb.Stage{Processor: &pb.Stage_Command{Command: "../run"}}); err != nil {
+		t.Errorf("a missing program: %v", err)
+	}
+	if err := u.addProgramFile(filepath.Join(folder, "run")); err == nil || !strings.Contains(err.Error(), "from a folder that contains it") {
+		t.Errorf("a program above the working directory: %v", err)
+	}
+}
+
+func TestLocalImports(t *testing.T) {
+	folder := t.TempDir()
+	for name, text := range map[string]string{
+		"main.py":              "import os, first as f, second.part\nfrom json import dumps\nif True:\n\tfrom third import (\n\t\tone)\n# import unused\n",
+		"first.py":             "import main, fourth\n",
+		"second/__init__.py":   "",
+		"second/part.py":       "from fifth import x",
+		"second/words.txt":     "data",
+		"second/__pycache__/x": "no source",
+		"third.py":             "",
+		"fourth.py":            "import first",
+		"fifth.py":             "",
+		"unused.py":            "",
+		"script.sh":            "import first",
+	} {
+		path := filepath.Join(folder, name)
+		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	var got []string
+	for _, path := range localImports(filepath.Join(folder, "main.py")) {
+		got = append(got, strings.TrimPrefix(path, folder+"/"))
+	}
+	slices.Sort(got)
+	if want := "fifth.py first.py fourth.py second/__init__.py second/part.py second/words.txt third.py"; strings.Join(got, " ") != want {
+		t.Errorf("got %q", got)
+	}
+	if got := localImports(filepath.Join(folder, "script.sh")); got != nil {
+		t.Errorf("a shell script imports %q", got)
+	}
+}
+
+func TestAbsolute(t *testing.T) {
+	for _, test := range []struct{ here, path, want string }{
+		{"/a/b", "c", "/a/b/c"}, {"/a/b", "./c/../d", "/a/b/d"}, {"/a/b", "..", "/a"},
+		{"/a/b", "/c/d", "/c/d"}, {"/a/b", "s3://bucket/x", "s3://bucket/x"}, {"/a[1]", "x", "/a[1]/x"},
+	} {
+		if got := absolute(test.here, test.path); got != test.want {
+			t.Errorf("%s in %s: %s, want %s", test.path, test.here, got, test.want)
+		}
+	}
+}

@@ -1,0 +1,110 @@
+package view
+
+import (
+	"fmt"
+	"io"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+var (
+	// shellSyntax matches a word that only a shell interprets.
+	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
+	// placeholder matches GNU parallel's {}, {.}, {/}, {//} and {/.} at the start of a word or file name.
+	placeholder = regexp.MustCompile(`[\s/]\{/{0,2}\.?\}`)
+	// usesBraces matches programs that interpret {} themselves.
+	usesBraces = regexp.MustCompile(`\b(xargs|find|parallel|jq|[gm]?awk|perl|python3?)\b`)
+	// usageError matches a program's complaint about its arguments.
+	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
+)
+
+// CommandHint describes a likely mistake in one of the job's command lines, or is empty.
+func CommandHint(spec *pb.JobSpec) string {
+	for _, stage := range api.Stages(spec) {
+		line := stage.GetCommand()
+		if found := placeholder.FindString(line); found != "" && !usesBraces.MatchString(line) {
+			return found[1:] + ` is not replaced: the program gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`
+		}
+		if stage.GetCommandOptions().GetShell() {
+			continue
+		}
+		words, _ := api.SplitCommand(line)
+		unquoted := strings.Fields(line)
+		for _, word := range words {
+			if shellSyntax.MatchString(word) && slices.Contains(unquoted, word) || strings.HasPrefix(word, "$MILLRACE_") {
+				return fmt.Sprintf("%q is passed to the program as an argument: add --shell for pipes, redirections and variables", word)
+			}
+		}
+	}
+	return ""
+}
+
+// FailureHint suggests the next step after a job has failed, or is empty. It offers
+// --max-bad only if single records may be the cause. The spec may be nil.
+func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
+	const cannotRun = 126 // a shell's exit status; 127 is "not found"
+	switch status, mistake := f.GetExitStatus(), CommandHint(spec); {
+	case status > 0 && mistake != "":
+		return mistake
+	case status == 1 && f.GetDetail() == "" && strings.Contains(f.GetMessage(), "the command "):
+		return "if status 1 is not an error, as with grep when nothing matches, add --ok-exit 0,1"
+	case status > 0 && usageError.MatchString(f.GetDetail()):
+		return `check the program's arguments: it gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`
+	case f.GetAfterSource():
+		if spec.GetLimits().GetMaxBad() != "" && strings.HasPrefix(f.GetMessage(), "a batch failed") {
+			return "--max-bad applies only while the input is read, and this stage runs after a join, group or sort: " +
+				"check the values in an earlier stage, or use TRY(...) in a query"
+		}
+	case spec.GetLimits().GetMaxBad() != "" && strings.HasPrefix(f.GetMessage(), "no batch succeeded"):
+		return "--max-bad sets failing records aside only once a batch has succeeded; if the first records are really bad, " +
+			"let a function mark them with BadRecord, or let a program skip them"
+	case spec.GetLimits().GetMaxBad() != "", strings.Contains(f.GetMessage(), "--max-bad"):
+	case len(f.GetBadRecords()) > 0:
+		if !strings.HasPrefix(f.GetMessage(), "no batch succeeded") {
+			return "--max-bad N sets up to N bad records aside and finishes the rest"
+		}
+	case status > 0 && status < cannotRun || f.GetSignal() != "":
+		return "if only a few records cause this, --max-bad N finds up to N and sets them aside"
+	}
+	return ""
+}
+
+// FormatHint suggests --format if a query misses its columns because the input was read as lines.
+// Otherwise it is empty. The spec may be nil.
+func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
+	if spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED || !strings.Contains(f.GetMessage(), `Candidate bindings: "line"`) {
+		return ""
+	}
+	input := "the input"
+	if readsStdin {
+		input = "standard input"
+	}
+	return input + " was read as lines of text: set its format with --format csv or --format json"
+}
+
+// RetryHint names the command that continues a failed job on a cluster, or is empty. file is the
+// single output file, if there was one: the job doesn't know it, so saving it takes a second command.
+func RetryHint(job *pb.Job, file string) string {
+	// A fatal error, such as one in a query, usually needs a changed job.
+	if !job.GetRetriable() || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
+		return ""
+	}
+	hint := "fix the cause, then continue with: millrace retry " + job.GetId()
+	if file != "" {
+		hint += fmt.Sprintf(" && millrace result %s -o %q", job.GetId(), file)
+	}
+	return hint
+}
+
+// WriteHints writes each hint that is not empty, as an indented line.
+func WriteHints(to io.Writer, hints ...string) {
+	for _, hint := range hints {
+		if hint != "" {
+			fmt.Fprintln(to, " ", hint)
+		}
+	}
+}

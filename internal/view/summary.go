@@ -1,0 +1,69 @@
+package view
+
+import (
+	"fmt"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Summary returns the lines that are printed after a job: its important notes, where its result
+// is, and its time, input and retries.
+func Summary(summary *pb.Summary) string {
+	var b strings.Builder
+	job, stats := summary.GetJob(), summary.GetJob().GetStats()
+	for _, note := range job.GetNotes() {
+		if strings.HasPrefix(note, api.RestartNotePrefix) {
+			fmt.Fprintf(&b, "millrace: the job %s\n", Plain(note))
+		} else if strings.HasPrefix(note, api.SkipNotePrefix) || strings.HasPrefix(note, api.UniteNotePrefix) {
+			fmt.Fprintln(&b, Plain(note))
+		}
+	}
+	if saved := summary.GetOutput(); saved.GetFiles() > 0 {
+		fmt.Fprintf(&b, "wrote %s (%s) to %s\n", Count(saved.GetFiles(), "file", "files"), Size(saved.GetBytes()), Plain(saved.GetPath()))
+	} else if saved != nil {
+		fmt.Fprintf(&b, "wrote %s to %s\n", Size(saved.GetBytes()), Plain(saved.GetPath()))
+	}
+	fmt.Fprintf(&b, "%s in %s", api.ShortName(job.GetState()), Duration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
+	if stats.GetBatchesDone() > 0 || stats.GetRetries() > 0 {
+		counters := stats.GetCounters()
+		fmt.Fprintf(&b, ": %s, %s, %s",
+			Count(counters.GetRecordsIn(), "record", "records"), Size(counters.GetBytesIn()), Count(stats.GetRetries(), "retry", "retries"))
+	}
+	return b.String() + "\n"
+}
+
+// RetrySummary says how many retried dead letters have succeeded, and where their output is.
+func RetrySummary(summary *pb.Summary) string {
+	retry := summary.GetRetry()
+	text := fmt.Sprintf("%s retried: %s succeeded, %s set aside again",
+		Count(retry.GetRecords(), "record was", "records were"), Grouped(retry.GetSucceeded()), Grouped(retry.GetRecords()-retry.GetSucceeded()))
+	switch {
+	case retry.GetSucceeded() == 0:
+		return text
+	case retry.GetWhole():
+		return text + "; the whole result is in " + Plain(retry.GetFolder()) + ": use it in place of the earlier output"
+	case retry.GetFolder() != "":
+		return text + "; their output is in " + Plain(retry.GetFolder())
+	}
+	return text + "; for the full result, run: millrace result " + summary.GetJob().GetId()
+}
+
+// WaitingLine joins the reasons why a job waits into one line.
+func WaitingLine(waiting *pb.Waiting) string {
+	reasons := make([]string, len(waiting.GetReasons()))
+	for i, reason := range waiting.GetReasons() {
+		reasons[i] = strings.TrimSuffix(reason, ".")
+	}
+	return Plain(strings.Join(reasons, "; "))
+}
+
+// durations matches durations such as 59m26.9s.
+var durations = regexp.MustCompile(`\b([\d.]+(h|m|s|ms|µs|ns))+\b`)
+
+// WithoutDurations removes the durations from a text, so that two reasons for waiting compare equal
+// if only time has passed.
+func WithoutDurations(text string) string { return durations.ReplaceAllString(text, "") }

@@ -7,7 +7,7 @@ import (
 
 func TestAdviceFitsTheFailure(t *testing.T) {
 	needSQL(t)
-	c := place(t, map[string]string{"a.csv": "k,v\n1,7\n2,x\n", "b.csv": "k,w\n1,8\n2,9\n"}).cluster()
+	c := newWorld(t, map[string]string{"a.csv": "k,v\n1,7\n2,x\n", "b.csv": "k,w\n1,8\n2,9\n"}).cluster()
 	c.worker("w")
 	check := func(said string, unsaid []string, args ...string) {
 		t.Helper()
@@ -27,7 +27,7 @@ func TestAdviceFitsTheFailure(t *testing.T) {
 
 func TestAnIterationIsOneTree(t *testing.T) {
 	needSQL(t)
-	w := place(t, graphFiles)
+	w := newWorld(t, graphFiles)
 	w.write("job.yaml", "source: {files: [a.csv]}\nstages: [{repeat: {max_rounds: 2, stages: [{sql: FROM input}]}}]")
 	text := w.run("", "run", "--explain", "job.yaml").stdout
 	if strings.Count(text, "\n  stage ") != 1 || strings.Contains(text, "see above") || !strings.Contains(text, "repeats the stages") {
@@ -38,7 +38,7 @@ func TestAnIterationIsOneTree(t *testing.T) {
 func TestUnknownTimeZonesAreRefused(t *testing.T) {
 	needSQL(t)
 	const job = "source: {files: [a.txt]}\nstages: [{sql: FROM input}]\ntime_zone: "
-	w := place(t, map[string]string{"a.txt": "a\n", "mars.yaml": job + "Mars/X", "pst.yaml": job + "PST"})
+	w := newWorld(t, map[string]string{"a.txt": "a\n", "mars.yaml": job + "Mars/X", "pst.yaml": job + "PST"})
 	w.want(w.run("", "check", "mars.yaml"), 2, "", `mars.yaml: time_zone is "Mars/X": a known time zone`)
 	w.want(w.run("", "run", "mars.yaml"), 2, "", `time_zone is "Mars/X"`)
 	w.want(w.run("", "run", "--time-zone", "Mars/X", "--sql", "FROM input", "a.txt"), 2, "", `--time-zone is "Mars/X"`)

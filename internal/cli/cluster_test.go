@@ -24,7 +24,7 @@ type process struct {
 	*world
 	cmd    *exec.Cmd
 	stderr *bytes.Buffer
-	told   map[string]string // the facts that it printed at its start
+	facts  map[string]string // the facts that it printed at its start
 	ended  bool
 }
 
@@ -43,7 +43,7 @@ func (w *world) serve(args ...string) *process {
 	}
 	line, err := bufio.NewReader(stdout).ReadString('\n')
 	if err == nil {
-		err = json.Unmarshal([]byte(line), &p.told)
+		err = json.Unmarshal([]byte(line), &p.facts)
 	}
 	if err != nil {
 		w.Fatalf("%v printed %q: %v\n%s", args, line, err, p.wait().stderr)
@@ -88,7 +88,7 @@ func (w *world) cluster(args ...string) *cluster {
 // worker starts a worker, and waits until it has attached.
 func (c *cluster) worker(name string, args ...string) *process {
 	c.Helper()
-	p := c.serve(append([]string{"worker", "--join", c.coordinator.told["gossip"], "--name", name, "--slots", "2",
+	p := c.serve(append([]string{"worker", "--join", c.coordinator.facts["gossip"], "--name", name, "--slots", "2",
 		"--data-root", c.dir, "--temp-dir", c.temp, "--allow-command", "*", "--sandbox", "auto"}, args...)...)
 	for {
 		for _, known := range c.workers() {
@@ -116,7 +116,7 @@ func (c *cluster) askWith(stdin string, args ...string) outcome {
 func (c *cluster) client(args ...string) *exec.Cmd {
 	c.Helper()
 	cmd := c.command(args...)
-	cmd.Env = append(cmd.Env, "MILLRACE_SERVER="+c.coordinator.told["listen"])
+	cmd.Env = append(cmd.Env, "MILLRACE_SERVER="+c.coordinator.facts["listen"])
 	return cmd
 }
 
@@ -183,10 +183,10 @@ func (c *cluster) until(id string, as func(*pb.Job) bool) *pb.Job {
 	}
 }
 
-// ofBooks starts a cluster with one worker, in a world with the test books.
-func ofBooks(t *testing.T) *cluster {
+// bookCluster starts a cluster with one worker, in a world with the test books.
+func bookCluster(t *testing.T) *cluster {
 	t.Helper()
-	c := place(t, books).cluster()
+	c := newWorld(t, books).cluster()
 	c.worker("w1")
 	return c
 }

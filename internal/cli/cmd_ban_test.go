@@ -7,7 +7,7 @@ import (
 )
 
 func TestListAndCancelByUser(t *testing.T) {
-	c := guarded(t)
+	c := tlsCluster(t)
 	c.token("anna.token", "--role", "client", "--name", "anna")
 	c.output(c.ask("login", "anna.token"))
 	submit := func(args ...string) string {
@@ -30,11 +30,11 @@ func TestListAndCancelByUser(t *testing.T) {
 // A ban holds on the standby, before and after it takes over. A login that named only
 // the first coordinator finds the second.
 func TestABanHoldsOnEveryCoordinator(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	w.run("", "certs", "pki")
 	first := w.cluster("--pki", "pki", "--store", "store")
 	first.token("anna.token", "--role", "client", "--name", "anna")
-	second := w.cluster("--pki", "pki", "--store", "store", "--join", first.coordinator.told["gossip"])
+	second := w.cluster("--pki", "pki", "--store", "store", "--join", first.coordinator.facts["gossip"])
 	for !strings.Contains(first.output(w.run("", "login", "anna.token")), ",") { // until gossip knows both
 		first.token("anna.token", "--role", "client", "--name", "anna")
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 func TestRolesByCertificate(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	if got := w.run("", "certs", "pki"); got.status != 0 || !strings.Contains(got.stdout, "--pki pki") {
 		t.Fatalf("%+v", got)
 	}
@@ -21,7 +21,7 @@ func TestRolesByCertificate(t *testing.T) {
 	}
 	gossip := []string{"--gossip-key-file", "pki/gossip.key"}
 	c := &cluster{w, w.serve(slices.Concat([]string{"coordinator", "--listen", "127.0.0.1:0", "--share-store"}, as("coordinator"), gossip)...)}
-	w.serve(slices.Concat([]string{"worker", "--join", c.coordinator.told["gossip"], "--name", "w1", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"},
+	w.serve(slices.Concat([]string{"worker", "--join", c.coordinator.facts["gossip"], "--name", "w1", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"},
 		as("worker"), gossip)...)
 	submit := append([]string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}, as("client")...)
 	c.want(c.ask(submit...), 0, "3\n")

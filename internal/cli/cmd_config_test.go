@@ -9,7 +9,7 @@ import (
 )
 
 func TestSettingsInForce(t *testing.T) {
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"config/millrace/config.yaml": "worker:\n  slots: 3\n  join: [a:1]\nlog: debug\n",
 		"other.yaml":                  "worker: {slots: 4}\n",
 		"json.yaml":                   "worker: {log-format: json}\n",

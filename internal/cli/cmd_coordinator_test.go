@@ -9,20 +9,20 @@ import (
 )
 
 func TestProcessesPrintTheirAddresses(t *testing.T) {
-	c := place(t, nil).cluster()
+	c := newWorld(t, nil).cluster()
 	w := c.worker("w1")
 	for name, at := range map[string]string{
-		"listen": c.coordinator.told["listen"], "gossip": c.coordinator.told["gossip"],
-		"a worker's gossip": w.told["gossip"],
+		"listen": c.coordinator.facts["listen"], "gossip": c.coordinator.facts["gossip"],
+		"a worker's gossip": w.facts["gossip"],
 	} {
 		if !strings.HasPrefix(at, "127.0.0.1:") || strings.HasSuffix(at, ":0") {
 			t.Errorf("%s: %q", name, at)
 		}
 	}
-	if w.told["name"] != "w1" || len(w.told) != 2 || len(c.coordinator.told) != 2 {
-		t.Errorf("%v %v", w.told, c.coordinator.told)
+	if w.facts["name"] != "w1" || len(w.facts) != 2 || len(c.coordinator.facts) != 2 {
+		t.Errorf("%v %v", w.facts, c.coordinator.facts)
 	}
-	plain := c.command("worker", "--join", c.coordinator.told["gossip"], "--name", "w2")
+	plain := c.command("worker", "--join", c.coordinator.facts["gossip"], "--name", "w2")
 	got := c.interrupted(plain, "attached", syscall.SIGTERM)
 	lines := strings.Split(got.stdout, "\n")
 	if got.status != 0 || len(lines) != 3 || lines[0] != "name w2" || !strings.HasPrefix(lines[1], "gossip 127.") {
@@ -31,13 +31,13 @@ func TestProcessesPrintTheirAddresses(t *testing.T) {
 }
 
 func TestProcessesThatCantStart(t *testing.T) {
-	c := place(t, nil).cluster()
+	c := newWorld(t, nil).cluster()
 	for _, test := range []struct {
 		args   []string
 		want   int
 		stderr string
 	}{
-		{[]string{"coordinator", "--listen", c.coordinator.told["listen"], "--gossip", "127.0.0.1:0"}, 1, "in use"},
+		{[]string{"coordinator", "--listen", c.coordinator.facts["listen"], "--gossip", "127.0.0.1:0"}, 1, "in use"},
 		{[]string{"coordinator", "--listen", "nonsense"}, 2, "HOST:PORT"},
 		{[]string{"coordinator", "--listen", "127.0.0.1:65535"}, 2, "--gossip"},
 		{[]string{"coordinator", "--listen", "0.0.0.0:0"}, 2, "--insecure"},
@@ -47,7 +47,7 @@ func TestProcessesThatCantStart(t *testing.T) {
 		{[]string{"coordinator", "--quota", "anna=none"}, 2, "anna=none"},
 		{[]string{"coordinator", "extra"}, 2, "extra"},
 		{[]string{"worker", "--slots", "0"}, 2, "slots"},
-		{[]string{"worker", "--join", c.coordinator.told["gossip"], "--data-root", "nowhere"}, 2, "nowhere"},
+		{[]string{"worker", "--join", c.coordinator.facts["gossip"], "--data-root", "nowhere"}, 2, "nowhere"},
 		{[]string{"worker", "--slots", "100000"}, 2, "4096"},
 		{[]string{"worker", "--name", "a b"}, 2, "a b"},
 		{[]string{"worker", "--temp-bytes", "1"}, 2, "at least 1MiB"},
@@ -62,9 +62,9 @@ func TestProcessesThatCantStart(t *testing.T) {
 }
 
 func TestCoordinatorsAreDescribed(t *testing.T) {
-	c := place(t, nil).cluster()
+	c := newWorld(t, nil).cluster()
 	c.workers() // waits until it leads
-	got := c.ask("coordinators", "--server", c.coordinator.told["listen"]+",127.0.0.1:1")
+	got := c.ask("coordinators", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
 	if want := regexp.MustCompile(`(?m)^127\S+ +leader +1 +\d\S+ *\n127.0.0.1:1 +unknown +0 .*refused`); got.status != 0 || !want.MatchString(got.stdout) {
 		t.Errorf("%+v", got)
 	}
@@ -72,7 +72,7 @@ func TestCoordinatorsAreDescribed(t *testing.T) {
 		Address, Error string
 		State          struct{ Leads bool }
 	}
-	got = c.ask("coordinators", "--json", "--server", c.coordinator.told["listen"]+",127.0.0.1:1")
+	got = c.ask("coordinators", "--json", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
 	if json.Unmarshal([]byte(got.stdout), &list) != nil || len(list) != 2 || !list[0].State.Leads || list[1].Error == "" {
 		t.Errorf("%+v", got)
 	}

@@ -24,7 +24,7 @@ type fakeWorker struct {
 
 func (c *cluster) fakeWorker() *fakeWorker {
 	c.Helper()
-	conn, err := grpc.NewClient(c.coordinator.told["listen"], grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient(c.coordinator.facts["listen"], grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		c.Fatal(err)
 	}
@@ -101,7 +101,7 @@ func badLetters() []*pb.DeadLetter {
 }
 
 func TestDeadLetterCommands(t *testing.T) {
-	c := place(t, books).cluster()
+	c := newWorld(t, books).cluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	c.want(c.ask("dead", "list", id), 0, "RECORDS  FIRST  FILE  AT  WHY\n")
 	c.want(c.ask("dead", "show", id), 1, "", "has set no record aside")
@@ -152,7 +152,7 @@ record    8 B
 
 // submit --wait prints the result, saves the bad records, and exits with status 1.
 func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
-	c := place(t, books).cluster()
+	c := newWorld(t, books).cluster()
 	waited := make(chan outcome, 1)
 	go func() {
 		waited <- c.ask("submit", "--wait", "--command", "cat", "--max-bad", "50%", "--dead-letters", "bad.jsonl", "/a.csv")
@@ -169,7 +169,7 @@ func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
 }
 
 func TestResultReportsRecordsThatWereSetAside(t *testing.T) {
-	c := place(t, books).cluster()
+	c := newWorld(t, books).cluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	waited := make(chan outcome, 1)
 	go func() { waited <- c.ask("result", "-q", id) }()
@@ -182,7 +182,7 @@ func TestResultReportsRecordsThatWereSetAside(t *testing.T) {
 
 // The export skips a truncated record, with a warning.
 func TestTruncatedRecordsAreNotExported(t *testing.T) {
-	c := place(t, books).cluster()
+	c := newWorld(t, books).cluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	long := letter(4, "the start", "too long")
 	long.RecordBytes = 2_000_009
@@ -194,7 +194,7 @@ func TestTruncatedRecordsAreNotExported(t *testing.T) {
 // A record that fails a program is found, exported in the job's encoding, fixed and run again.
 func TestDeadLettersAreFixedAndRerun(t *testing.T) {
 	needSQL(t)
-	c := place(t, map[string]string{
+	c := newWorld(t, map[string]string{
 		"a.csv": "Title\n(of two lines)\nk;v\n" + strings.Repeat("x;1\n", 500) + "\xe9;-1\n" + strings.Repeat("x;1\n", 500),
 		"no.sh": "#!/bin/sh\nrecords=$(cat)\ncase $records in *-1*) echo 'it is negative' >&2; exit 3;; esac\necho \"$records\"\n",
 	}).cluster()

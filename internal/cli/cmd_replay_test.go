@@ -20,7 +20,7 @@ echo "$vars"; echo "$lines"
 // in a.csv makes the script fail.
 func failingCluster(t *testing.T) (c *cluster, job []string) {
 	rows := strings.Repeat("x;1\n", 300)
-	c = place(t, map[string]string{"a.csv": "k;v\n" + rows + "y;-1\n" + rows, "env.sh": envScript}).cluster()
+	c = newWorld(t, map[string]string{"a.csv": "k;v\n" + rows + "y;-1\n" + rows, "env.sh": envScript}).cluster()
 	c.worker("w1")
 	return c, []string{"--csv-delimiter", ";", "--csv-header", "--retries", "1", "--command", "/bin/sh " + filepath.Join(c.dir, "env.sh")}
 }
@@ -73,7 +73,7 @@ func TestADeadLetterIsReplayed(t *testing.T) {
 
 func TestAReplayedLetterKeepsItsOffset(t *testing.T) {
 	needSQL(t)
-	c := place(t, map[string]string{"a.csv": "k,v\nx,1\nx,2\ny\nx,3\n", "a.jsonl.gz": gzipped("{\"v\":1}\n{broken\n")}).cluster()
+	c := newWorld(t, map[string]string{"a.csv": "k,v\nx,1\nx,2\ny\nx,3\n", "a.jsonl.gz": gzipped("{\"v\":1}\n{broken\n")}).cluster()
 	c.worker("w1")
 	for file, want := range map[string]string{"a.csv": "a.csv at offset 12:", "a.jsonl.gz": "a.jsonl.gz at offset 8:"} {
 		id := c.submit("--max-bad", "1", "--sql", "SELECT sum(v) FROM input", file)
@@ -85,7 +85,7 @@ func TestAReplayedLetterKeepsItsOffset(t *testing.T) {
 // Any range of the input can be replayed. The job's output folder doesn't change.
 func TestAPartOfAFileIsReplayed(t *testing.T) {
 	needSQL(t)
-	c := place(t, map[string]string{"a.txt": numbers(100), "b.txt": "b\n"}).cluster()
+	c := newWorld(t, map[string]string{"a.txt": numbers(100), "b.txt": "b\n"}).cluster()
 	c.worker("w1")
 	id := c.submit("--command", "cat", "--output", "out", "a.txt", "b.txt")
 	c.want(c.ask("watch", "-q", id), 0, "")
@@ -107,7 +107,7 @@ func TestAPartOfAFileIsReplayed(t *testing.T) {
 
 // Uploaded files are read from the coordinator's store, as long as it has them.
 func TestABatchOfUploadedFilesIsReplayed(t *testing.T) {
-	c := place(t, map[string]string{"a.txt": "one\ntwo\n"}).cluster()
+	c := newWorld(t, map[string]string{"a.txt": "one\ntwo\n"}).cluster()
 	c.worker("w1")
 	id := c.submit("--upload", "--max-bad", "1", "--retries", "0", "--shell", "--command", "if grep two; then exit 1; fi", "a.txt")
 	c.want(c.ask("watch", "-q", id), 1, "")
@@ -121,7 +121,7 @@ func TestABatchOfUploadedFilesIsReplayed(t *testing.T) {
 // The input of a later stage is deleted when the job ends, so its batches can't be replayed then.
 func TestReplayErrors(t *testing.T) {
 	needSQL(t)
-	c := ofBooks(t)
+	c := bookCluster(t)
 	c.write("two.yaml", "source: {files: ['books/*.txt']}\nretries: 0\nstages:\n  - command: cat\n    name: first\n  - sql: SELECT CASE WHEN median(length(line)) > 0 THEN error('no') END AS x FROM input\n")
 	id := c.submit("two.yaml")
 	c.want(c.ask("watch", "-q", id), 1, "")
@@ -133,7 +133,7 @@ func TestReplayErrors(t *testing.T) {
 // A failing batch of a later stage can be replayed while its job is paused. Its input comes from
 // the coordinator.
 func TestABatchOfALaterStageIsReplayed(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	c.write("two.yaml", "source: {files: ['books/*.txt']}\nretries: 100\nstages:\n  - command: head -c 100000 /dev/zero\n"+
 		"  - command: wc -c; test -e fixed\n    command_options: {shell: true}\n    exchange: collect\n")
 	id := c.submit("two.yaml")
@@ -146,7 +146,7 @@ func TestABatchOfALaterStageIsReplayed(t *testing.T) {
 }
 
 func TestReplayOfAForeignJobNeedsTrust(t *testing.T) {
-	c := guarded(t)
+	c := tlsCluster(t)
 	c.token("anna.token", "--role", "client", "--name", "anna")
 	c.output(c.ask("login", "anna.token"))
 	id := c.output(c.ask("submit", "--command", "wc", "books/a.txt"))

@@ -29,7 +29,7 @@ func numbers(n int) string {
 
 // breaking returns a cluster with an input of 400 lines. picky fails on two of them.
 func breaking(t *testing.T, args ...string) *cluster {
-	c := place(t, map[string]string{
+	c := newWorld(t, map[string]string{
 		"a.txt": numbers(400), "broken": "n0123\nn0321\n", "picky.sh": picky,
 	}).cluster(args...)
 	c.worker("w1")
@@ -85,7 +85,7 @@ func TestRetriedRecordsAreAddedUp(t *testing.T) {
 // restart stops the coordinator, and starts a new one on the same ports.
 func (c *cluster) restart(args ...string) {
 	c.Helper()
-	at, gossip := c.coordinator.told["listen"], c.coordinator.told["gossip"]
+	at, gossip := c.coordinator.facts["listen"], c.coordinator.facts["gossip"]
 	c.coordinator.signal(syscall.SIGTERM)
 	if got := c.coordinator.wait(); got.status != 0 {
 		c.Fatalf("the coordinator ends with %+v", got)
@@ -151,7 +151,7 @@ func TestARetryThatFailsChangesNothing(t *testing.T) {
 
 // The error says why a job has nothing to retry.
 func TestNothingToRetry(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	id := c.submit("--command", "cat", "books/a.txt")
 	c.ask("watch", "-q", id)
 	c.want(c.ask("retry", id), 1, "", "has set no record aside")
@@ -183,7 +183,7 @@ func TestAFailedJobContinues(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := place(t, fourFiles).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
+	c := newWorld(t, fourFiles).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
 	c.worker("w1")
 	id := c.submit(append(logging(c.dir), "--upload", "--output", "out")...)
 	c.want(c.ask("watch", id), 1, "", "millrace retry "+id)
@@ -198,7 +198,7 @@ func TestAFailedJobContinues(t *testing.T) {
 
 // A retry never reads a changed file by an old plan.
 func TestRetryWithChangedInput(t *testing.T) {
-	c := place(t, fourFiles).cluster()
+	c := newWorld(t, fourFiles).cluster()
 	c.worker("w1")
 	args := logging(c.dir)
 	some, none := c.submit(args...), c.submit(append(args[:len(args)-1], "3.txt", "--output", "out")...)
@@ -215,7 +215,7 @@ func TestRetryWithChangedInput(t *testing.T) {
 func TestRunContinuesAfterAFailure(t *testing.T) {
 	for want, more := range map[string][]string{"a\nb\nc d\ne\n": nil, "": {"--output", "out"}} {
 		t.Run(fmt.Sprint(len(more)), func(t *testing.T) {
-			w := place(t, fourFiles)
+			w := newWorld(t, fourFiles)
 			args := append(append([]string{"run", "--store", "store"}, logging(w.dir)...), more...)
 			w.want(w.run("", args...), 1, "", "run the same command again")
 			w.write("fixed", "")
@@ -230,7 +230,7 @@ func TestRunContinuesAfterAFailure(t *testing.T) {
 
 // A failed job that is kept for a retry blocks neither its output folder nor its key.
 func TestRunReplacesAFailedJob(t *testing.T) {
-	w := place(t, map[string]string{"1.txt": "a\n", "2.txt": "b\n"})
+	w := newWorld(t, map[string]string{"1.txt": "a\n", "2.txt": "b\n"})
 	const onlyA = `sh -c "grep a || exit 3"`
 	run := func(status int, stdout, stderr, command string, more ...string) {
 		t.Helper()
@@ -253,7 +253,7 @@ func TestRunReplacesAFailedJob(t *testing.T) {
 }
 
 func TestRunRetriesSetAsideRecords(t *testing.T) {
-	w := place(t, map[string]string{"a.txt": numbers(2), "broken": "n0000\n", "picky.sh": picky})
+	w := newWorld(t, map[string]string{"a.txt": numbers(2), "broken": "n0000\n", "picky.sh": picky})
 	args := []string{"run", "--store", "store", "--max-bad", "1", "--retries", "0", "--command", "/bin/sh " + filepath.Join(w.dir, "picky.sh"), "a.txt"}
 	w.want(w.run("", args...), 1, "n0001\n", "1 bad record was set aside")
 	w.write("broken", "n0001\n") // this record has succeeded, so it doesn't run again

@@ -29,20 +29,20 @@ var books = map[string]string{
 }
 
 func TestCommandForEachFileInOrder(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	w.want(w.run("", "run", "--command", "wc -w", "books/**/*.txt"), 0, "3\n1\n3\n", "done in", "4 records")
 	w.want(w.run("", "run", "--quiet", "--command", "wc -w", "books/deep", "books/a.txt"), 0, "3\n3\n")
 }
 
 func TestQuietIsQuiet(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	if got := w.run("", "run", "-q", "--command", "cat", "books"); got.stderr != "" {
 		t.Errorf("said: %s", got.stderr)
 	}
 }
 
 func TestFunctions(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	w.want(w.run("", "run", "-q", "--function", "upper", "books/a.txt", "books/b.txt"), 0, "ONE TWO\nTHREE\nFOUR\n")
 	got := w.run("", "run", "-q", "--function", "words", "--output-format", "csv", "books")
 	w.want(got, 0, "key,value\nfive,1\nfour,1\none,1\nseven,1\nsix,1\nthree,1\ntwo,1\n")
@@ -52,7 +52,7 @@ func TestFunctions(t *testing.T) {
 
 func TestSQLWritesWhatWasAskedFor(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\n", "b.csv": "k,v\nx,3\n"})
+	w := newWorld(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\n", "b.csv": "k,v\nx,3\n"})
 	const query = "SELECT k, sum(v) AS total FROM input GROUP BY k ORDER BY k"
 	run := func(more ...string) outcome {
 		return w.run("", append([]string{"run", "-q", "--sql", query, "a.csv", "b.csv"}, more...)...)
@@ -77,7 +77,7 @@ func TestSQLWritesWhatWasAskedFor(t *testing.T) {
 // refuses that format.
 func TestStreamsWriteWhatWasAskedFor(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "id,v\n1,2\n", "f.py": "def f(r): return r\n"})
+	w := newWorld(t, map[string]string{"a.csv": "id,v\n1,2\n", "f.py": "def f(r): return r\n"})
 	run := func(more ...string) outcome {
 		return w.run("", append([]string{"run", "-q", "--until", "now", "a.csv"}, more...)...)
 	}
@@ -95,7 +95,7 @@ func TestStreamsWriteWhatWasAskedFor(t *testing.T) {
 // A program that writes nothing has no columns, so the result has no header.
 func TestNothingHasNoHeader(t *testing.T) {
 	needSQL(t)
-	w := place(t, books)
+	w := newWorld(t, books)
 	nothing := func(format string) outcome {
 		return w.run("", "run", "-q", "--command", "true", "--command-output", "arrow", "--output-format", format, "books")
 	}
@@ -111,7 +111,7 @@ func TestNothingHasNoHeader(t *testing.T) {
 // Each batch has a result, even if the query filters out all of its rows.
 func TestBatchesThatNothingIsLeftOf(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"year=2025/a.csv": "x\n1\n", "year=2026/b.csv": "x\n1\n2\n"})
+	w := newWorld(t, map[string]string{"year=2025/a.csv": "x\n1\n", "year=2026/b.csv": "x\n1\n2\n"})
 	w.want(w.run("", "run", "-q", "--batch-files", "1", "--sql", "SELECT count(*) AS n FROM batch WHERE year = 2026", "year=*"), 0, "n\n0\n2\n")
 }
 
@@ -121,7 +121,7 @@ func TestBadRecordsEverywhere(t *testing.T) {
 	for i := range 1000 {
 		fmt.Fprintln(&lines, i, map[bool]string{true: "BAD"}[i%20 == 10])
 	}
-	w := place(t, map[string]string{"in.txt": lines.String()})
+	w := newWorld(t, map[string]string{"in.txt": lines.String()})
 	got := w.run("", "run", "-q", "--max-bad", "200", "--allow-bad", "--shell", "--command", "x=$(cat); case $x in *BAD*) exit 3; esac; echo \"$x\"", "in.txt")
 	if got.status != 0 || strings.Count(got.stdout, "\n") != 950 {
 		t.Errorf("status %d, %d lines: %s", got.status, strings.Count(got.stdout, "\n"), got.stderr)
@@ -131,7 +131,7 @@ func TestBadRecordsEverywhere(t *testing.T) {
 // Values after the sample that determined the types are neither rounded nor lost.
 func TestTypesThatTheFirstRecordsDontShow(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"late.csv":  "k,v\n" + strings.Repeat("a,1\n", 600_000) + "b,9.99\n",
 		"inch.csv":  "k,v\n1,6\" pipe\nA-7,5\n" + strings.Repeat("1,5\n", 600_000),
 		"map.json":  "{\"type\":\"map\",\"of\":[\n{\"id\":1},\n{\"id\":2}]}\n",
@@ -155,7 +155,7 @@ func TestTypesThatTheFirstRecordsDontShow(t *testing.T) {
 // A value of any type is written as DuckDB casts it to text.
 func TestValuesReadAsDuckDBWritesThem(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "x\n1\n"})
+	w := newWorld(t, map[string]string{"a.csv": "x\n1\n"})
 	values := []string{
 		"'10101'::BIT", "TIMETZ '10:20:30.5+02:00'", "union_value(n := 5)", "12345678901234567890123456789::BIGNUM", "-5::HUGEINT",
 		"{'a': '101'::BIT, 'b': 'x'::ENUM('x', 'y')}", "MAP {'a': TIMETZ '10:20:30-01'}", "[union_value(t := 'a')]", "row(1, 'a b', NULL)",
@@ -172,7 +172,7 @@ func TestValuesReadAsDuckDBWritesThem(t *testing.T) {
 
 func TestTablesAreNotOverwritten(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "x\n1\n", "state/last.csv": "x,y\n1,2\n"})
+	w := newWorld(t, map[string]string{"a.csv": "x\n1\n", "state/last.csv": "x,y\n1,2\n"})
 	w.want(w.run("", "run", "--table", "last=state/last.csv", "--output", "state", "--overwrite", "--sql", "SELECT y FROM input JOIN last USING (x)", "a.csv"),
 		1, "", "last.csv, which is input")
 }
@@ -181,20 +181,20 @@ func TestSQLThatIsNotBuilt(t *testing.T) {
 	if duckdb.Built {
 		t.Skip("this build has SQL")
 	}
-	w := place(t, books)
+	w := newWorld(t, books)
 	w.want(w.run("", "run", "--sql", "SELECT 1 FROM input", "books"), 1, "", "no SQL", "cgo")
 }
 
 func TestSQLThatIsRefused(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "k,v\nx,1\n"})
+	w := newWorld(t, map[string]string{"a.csv": "k,v\nx,1\n"})
 	w.want(w.run("", "run", "--sql", "SELECT nope FROM input", "a.csv"), 1, "", "nope")
 	w.want(w.run("", "run", "--sql", "SELECT 1 FROM input; SELECT 2 FROM input", "a.csv"), 1, "", "the job failed")
 }
 
 func TestEmptyResultsHaveTheirColumns(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "k,v\nx,1\n"})
+	w := newWorld(t, map[string]string{"a.csv": "k,v\nx,1\n"})
 	const query = "SELECT k, v FROM input WHERE v > 5"
 	w.want(w.run("", "run", "-q", "--sql", query, "a.csv"), 0, "k,v\n")
 	if got := w.run("", "run", "-q", "--sql", query, "--output-format", "parquet", "a.csv").stdout; !strings.HasPrefix(got, "PAR1") {
@@ -204,7 +204,7 @@ func TestEmptyResultsHaveTheirColumns(t *testing.T) {
 
 func TestBadRecordsAreShown(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "k,v\n" + strings.Repeat("x,1\n", 1_000_000) + "x,lots\nx,1\n"})
+	w := newWorld(t, map[string]string{"a.csv": "k,v\n" + strings.Repeat("x,1\n", 1_000_000) + "x,lots\nx,1\n"})
 	const query = "SELECT sum(v) AS s FROM input"
 	w.want(w.run("", "run", "--sql", query, "a.csv", "--batches", "4"), 1, "", "a.csv at offset 4000004", "lots", "--max-bad")
 	w.want(w.run("", "run", "--sql", query, "a.csv", "--max-bad", "5"), 1, "s\n1000001\n", "1 bad record was set aside", "a.csv at offset 4000004")
@@ -217,7 +217,7 @@ func TestBadRecordsAreShown(t *testing.T) {
 }
 
 func TestStandardInput(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	w.want(w.run("a b\nc\n", "run", "-q", "--command", "wc -w", "-"), 0, "3\n")
 	w.want(w.run("a b\nc\n", "run", "-q", "--command", "wc -w", "books/b.txt", "-"), 0, "1\n3\n")
 
@@ -237,7 +237,7 @@ func TestStandardInput(t *testing.T) {
 // a missing column suggests --format.
 func TestStandardInputHasNoName(t *testing.T) {
 	needSQL(t)
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	w.want(w.run("a,b\n1,2\n", "run", "--sql", "SELECT sum(a) AS s FROM input", "-"), 1, "", "--format csv")
 	w.want(w.run("a,b\n1,2\n", "run", "-q", "--sql", "SELECT sum(a) AS s FROM input", "--format", "csv", "-"), 0, "s\n1\n")
 	if got := w.run("{\"a\":1}\n", "run", "-q", "--sql", "SELECT b FROM input", "-"); got.status != 1 || strings.Contains(got.stderr, "--format") {
@@ -248,7 +248,7 @@ func TestStandardInputHasNoName(t *testing.T) {
 }
 
 func TestJobFile(t *testing.T) {
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"job.yaml":  "source: {range: {to: 100}}\nstages: [{command: wc -l}]\nbatch: {batches: 4}\n",
 		"stdin.yml": "source: {stdin: true}\nstages: [{command: wc -l}, {command: cat, exchange: collect}]\n",
 		"bad.json":  `{"source": {"files": "x"}, "stages": [{"comand": "cat"}]}`,
@@ -264,7 +264,7 @@ func TestJobFile(t *testing.T) {
 // The records in a job file may have columns, for every kind of stage.
 func TestTablesInJobFiles(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"csv.yaml":  "source: {records: ['a,b', '1,2', 'x,', '3,4'], format: csv}\nbatch: {records: 1}\nstages: [{sql: SELECT sum(b) AS s FROM input}]\n",
 		"json.yaml": "source: {records: ['{\"a\": 1}', '{\"a\": 2}'], format: json}\nstages: [{sql: SELECT a + 1 AS n FROM input}]\n",
 		"cat.yaml":  "source: {records: ['a,b', '1,2'], format: csv}\nbatch: {batches: 1}\nstages: [{command: cat}]\n",
@@ -275,7 +275,7 @@ func TestTablesInJobFiles(t *testing.T) {
 }
 
 func TestFailuresSayWhatAndWhere(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	w.want(w.run("", "run", "--retries", "0", "--shell", "--command", "echo for you >&2; exit 3", "books/a.txt"),
 		1, "", "the job failed", "status 3", "  | for you")
 	w.want(w.run("", "run", "--command", "cat", "nowhere/*.txt"), 1, "", "nowhere/*.txt")
@@ -284,7 +284,7 @@ func TestFailuresSayWhatAndWhere(t *testing.T) {
 }
 
 func TestCommandLinesThatAreWrong(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	for _, args := range [][]string{
 		{"run"}, {"run", "--sql", "x"}, {"run", "--nope"}, {"nope"}, {"check"}, {"check", "nowhere.yaml"},
 		{"run", "--command", "cat", "--slots", "0", "books"}, {"run", "--sql", "x", "--log", "loud", "books"},
@@ -297,7 +297,7 @@ func TestCommandLinesThatAreWrong(t *testing.T) {
 }
 
 func TestOutputFolder(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	run := func(more ...string) outcome {
 		return w.run("", append([]string{"run", "--command", "wc -w", "--output", "out", "books"}, more...)...)
 	}
@@ -320,7 +320,7 @@ func TestOutputFolder(t *testing.T) {
 
 // Each input gets an output file, even if the program writes nothing for it.
 func TestOutputNamedAfterInput(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	run := func(more ...string) outcome {
 		return w.run("", append([]string{"run", "--command", "grep -o e.*", "--ok-exit", "0,1", "--output", "out", "books"}, more...)...)
 	}
@@ -334,7 +334,7 @@ func TestOutputNamedAfterInput(t *testing.T) {
 // The extension in --output-name sets the format, even if a compression's extension follows it.
 func TestOutputIsWrittenAsItIsNamed(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "x\n1\n"})
+	w := newWorld(t, map[string]string{"a.csv": "x\n1\n"})
 	w.want(w.run("", "run", "--sql", "FROM batch", "--output", "out", "--output-name", "{stem}.json.gz", "a.csv"), 0, "")
 	w.want(w.run("", "run", "-q", "--command", "cat", "out/a.json.gz"), 0, "{\"x\":1}\n")
 }
@@ -376,7 +376,7 @@ func (w *world) list(folder string) []string {
 }
 
 func TestStats(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	got := w.run("", "run", "--command", "cat", "--stats", "stats.json", "books")
 	line := regexp.MustCompile(`(?m)^done in \S+: 4 records, 34 B, 0 retries$`)
 	if !line.MatchString(got.stderr) {
@@ -394,7 +394,7 @@ func TestStats(t *testing.T) {
 }
 
 func TestExplain(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	got := w.run("", "run", "--explain", "--command", "wc -w", "books")
 	if got.status != 0 || !strings.Contains(got.stdout, "3 files") || !strings.Contains(got.stdout, "command wc -w") || got.stderr != "" {
 		t.Errorf("%+v", got)
@@ -408,7 +408,7 @@ func TestExplain(t *testing.T) {
 
 func TestExplainSQL(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "k,v\nx,1\n"})
+	w := newWorld(t, map[string]string{"a.csv": "k,v\nx,1\n"})
 	got := w.run("", "run", "--explain", "--batches", "2", "--sql", "SELECT k, avg(v) AS m FROM input GROUP BY k", "a.csv")
 	for _, said := range []string{"1 file", "header true", "columns: k VARCHAR, v BIGINT", "stage 2", "collects all outputs", "needs: sql"} {
 		if !strings.Contains(got.stdout, said) {
@@ -418,7 +418,7 @@ func TestExplainSQL(t *testing.T) {
 }
 
 func TestVersionAndSchema(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	var v versionInfo
 	if got := w.run("", "version", "--json"); json.Unmarshal([]byte(got.stdout), &v) != nil || v.Version == "" {
 		t.Errorf("%+v", got)
@@ -430,7 +430,7 @@ func TestVersionAndSchema(t *testing.T) {
 
 // A warm program's columns are unknown in advance, so its first answer provides the header.
 func TestWarmProgramsMakeTables(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	for _, more := range [][]string{nil, {"--output-format", "csv"}} {
 		got := w.run("", append([]string{"run", "-q", "--warm", "--command", "cat", "books/a.txt", "books/b.txt"}, more...)...)
 		lines := strings.Split(got.stdout, "\n")
@@ -442,7 +442,7 @@ func TestWarmProgramsMakeTables(t *testing.T) {
 
 // A warm program gets the columns even if the input is empty.
 func TestWarmProgramsWithoutAnswer(t *testing.T) {
-	w := place(t, map[string]string{"none.txt": ""})
+	w := newWorld(t, map[string]string{"none.txt": ""})
 	w.want(w.run("", "run", "-q", "--warm", "--command", "cat", "none.txt"), 0, "line,filename,offset\n")
 }
 
@@ -453,7 +453,7 @@ func TestRunContinuesAfterACrash(t *testing.T) {
 	for n := range last {
 		fmt.Fprintln(&lines, n+1)
 	}
-	w := place(t, map[string]string{"in.txt": lines.String()})
+	w := newWorld(t, map[string]string{"in.txt": lines.String()})
 	w.fifo("go")
 	args := []string{"run", "--store", "store", "--slots", "1", "--batch-records", "1", "--shell",
 		"--command", "read n; echo $n >>ran; if [ $n = 200 -a ! -e again ]; then cat go; fi; echo $n", "in.txt"}

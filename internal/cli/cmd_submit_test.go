@@ -14,7 +14,7 @@ import (
 )
 
 func TestSubmitAndComeBack(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	id := c.submit("--name", "count", "--command", "wc -w", "books/**/*.txt")
 	c.want(c.ask("watch", id), 0, "", "done in", "4 records")
 	for range 2 { // a kept result can be read repeatedly
@@ -41,7 +41,7 @@ func TestSubmitAndComeBack(t *testing.T) {
 }
 
 func TestSubmitWithAKeyIsOnce(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	args := []string{"--key", "nightly", "--command", "cat", "books/a.txt"}
 	if one, other := c.submit(args...), c.submit(args...); one != other {
 		t.Errorf("%s and %s", one, other)
@@ -51,7 +51,7 @@ func TestSubmitWithAKeyIsOnce(t *testing.T) {
 
 // A job on a cluster has the same output and exit status as a local run.
 func TestSubmitAndWaitIsRun(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	c.write("job.yaml", "source: {range: {to: 100}}\nstages: [{command: wc -l}]\nbatch: {batches: 4}\n")
 	for _, args := range [][]string{
 		{"--command", "wc -w", "books/**/*.txt"},
@@ -79,7 +79,7 @@ func TestSubmitAndWaitIsRun(t *testing.T) {
 
 func TestSubmitSQL(t *testing.T) {
 	needSQL(t)
-	c := ofBooks(t)
+	c := bookCluster(t)
 	c.write("a.csv", "k,v,d\nx,1,2024-01-31\ny,2,2024-02-01\nx,3,\n")
 	const query = "SELECT k, sum(v) AS s, avg(v) AS m, min(d) AS d, sum(v)::HUGEINT * 10^20 AS big FROM input GROUP BY k ORDER BY k"
 	for _, more := range [][]string{nil, {"--output-format", "csv"}, {"--output-format", "json"}, {"--output-format", "table"}} {
@@ -100,7 +100,7 @@ func TestSubmitSQL(t *testing.T) {
 }
 
 func TestSubmitIntoAFolder(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	c.want(c.ask("submit", "--wait", "--command", "wc -w", "--output", "out", "books"), 0, "", "wrote 3 files (6 B) to "+filepath.Join(c.dir, "out"))
 	if left := c.list("out"); len(left) != 4 || !slices.Contains(left, "_SUCCESS") {
 		t.Errorf("files: %v", left)
@@ -109,7 +109,7 @@ func TestSubmitIntoAFolder(t *testing.T) {
 }
 
 func TestSubmitNamesFilesAfterInputs(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	c.worker("w2")
 	for range 2 {
 		c.want(c.ask("submit", "--wait", "--command", "wc -w", "--output", "out", "--output-name", "{dir}/{stem}.n", "--overwrite", "books"),
@@ -119,7 +119,7 @@ func TestSubmitNamesFilesAfterInputs(t *testing.T) {
 }
 
 func TestSubmitExplains(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	got := c.ask("submit", "--explain", "--command", "wc -w", "books")
 	if got.status != 0 || !strings.Contains(got.stdout, "3 files") || !strings.Contains(got.stdout, "command wc -w") {
 		t.Errorf("%+v", got)
@@ -130,7 +130,7 @@ func TestSubmitExplains(t *testing.T) {
 }
 
 func TestSubmitTakesSmallInputAlong(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	c.want(c.askWith("a b\nc\n", "submit", "--wait", "-q", "--batches", "1", "--command", "wc -w", "-"), 0, "3\n")
 	c.want(c.askWith("a b\nc", "submit", "--wait", "-q", "--command", "cat", "-"), 0, "a b\nc\n")
 	many := strings.Repeat("x\n", 100_000)
@@ -151,7 +151,7 @@ func TestSubmitTakesSmallInputAlong(t *testing.T) {
 
 // An interruption ends the waiting, but not the job.
 func TestInterruptEndsTheWaiting(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	for _, args := range [][]string{{"submit", "--wait", "--function", "nobody", "books/a.txt"}, {"watch"}} {
 		if args[0] == "watch" {
 			args = append(args, c.submit("--function", "nobody", "books/a.txt"))
@@ -170,7 +170,7 @@ func TestInterruptEndsTheWaiting(t *testing.T) {
 }
 
 func TestInterruptCancelsWhereThatIsWanted(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	cmd := c.client("submit", "--wait", "--cancel-on-interrupt", "--function", "nobody", "books/a.txt")
 	c.want(c.interrupted(cmd, "waits: ", syscall.SIGTERM), 143, "", "interrupted")
 	if jobs := c.jobs(); len(jobs) != 1 || jobs[0].State != pb.JobState_JOB_STATE_CANCELLED {
@@ -179,7 +179,7 @@ func TestInterruptCancelsWhereThatIsWanted(t *testing.T) {
 }
 
 func TestPauseAndResume(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	id := c.submit("--function", "nobody", "books/a.txt")
 	c.want(c.ask("pause", id), 0, id+" paused\n")
 	if job := c.job(id); !job.Paused {
@@ -189,7 +189,7 @@ func TestPauseAndResume(t *testing.T) {
 }
 
 func TestWatchAsJSON(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	id := c.submit("--command", "wc -w", "books")
 	got := c.ask("watch", "--json", id)
 	lines := strings.Split(strings.TrimSuffix(got.stdout, "\n"), "\n")
@@ -216,7 +216,7 @@ func TestWatchAsJSON(t *testing.T) {
 
 // result waits for a job that is still running.
 func TestResultIsWaitedFor(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	c.fifo("go")
 	for _, keep := range []string{"1h", "0"} {
 		id := c.submit("--keep", keep, "--shell", "--command", "cat go; cat", "books/a.txt")
@@ -230,7 +230,7 @@ func TestResultIsWaitedFor(t *testing.T) {
 }
 
 func TestResultInFiles(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	id := c.submit("--command", "cat", "--output", "out", "books")
 	c.want(c.ask("watch", "-q", id), 0, "")
 	c.want(c.ask("result", id), 1, "", "files")
@@ -241,7 +241,7 @@ func TestResultInFiles(t *testing.T) {
 
 // Pattern characters in the working directory's name are not treated as a pattern.
 func TestPatternsInAnOddFolder(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	odd := filepath.Join(c.dir, "odd [1]*")
 	if err := os.CopyFS(odd, os.DirFS(filepath.Join(c.dir, "books"))); err != nil {
 		t.Fatal(err)
@@ -254,7 +254,7 @@ func TestPatternsInAnOddFolder(t *testing.T) {
 // Inputs that the client copies to a temporary folder don't make a repeated submission a new job.
 func TestKeyIsIdempotentWithCopiedInputs(t *testing.T) {
 	needSQL(t)
-	c := place(t, map[string]string{"a.csv": "x\n1\n"}).cluster()
+	c := newWorld(t, map[string]string{"a.csv": "x\n1\n"}).cluster()
 	c.worker("w1")
 	earlier := "job:" + c.submit("--sql", "FROM input", "a.csv")
 	fromPipe := func(stdin string, args ...string) func(key string) outcome {

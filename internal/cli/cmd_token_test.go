@@ -12,10 +12,10 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// guarded starts a coordinator with TLS that can sign certificates.
-func guarded(t *testing.T) *cluster {
+// tlsCluster starts a coordinator with TLS that can sign certificates.
+func tlsCluster(t *testing.T) *cluster {
 	t.Helper()
-	w := place(t, books)
+	w := newWorld(t, books)
 	if got := w.run("", "certs", "pki"); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}
@@ -42,13 +42,13 @@ func (c *cluster) write(file, text string) {
 // A worker and a user join with tokens and run a job. The worker can restart after its token has
 // expired. Finally both are banned.
 func TestJoiningByToken(t *testing.T) {
-	c := guarded(t)
+	c := tlsCluster(t)
 	c.token("worker.token", "--role", "worker")
 	c.token("anna.token", "--role", "client", "--name", "anna", "--group", "data")
 	start := func(args ...string) *process {
 		return c.serve(append([]string{"worker", "--token", "worker.token", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"}, args...)...)
 	}
-	c.want(c.run("", "login", "anna.token"), 0, "Logged in at "+c.coordinator.told["listen"]+" as anna\n")
+	c.want(c.run("", "login", "anna.token"), 0, "Logged in at "+c.coordinator.facts["listen"]+" as anna\n")
 	submit := []string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}
 	c.want(c.ask("login", "worker.token"), 2, "", "is for a worker, but a client or operator token is needed")
 	first := start()
@@ -63,9 +63,9 @@ func TestJoiningByToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.write("worker.token", expired)
-	second, name := start("--join", c.coordinator.told["gossip"]), first.told["name"]
-	if second.told["name"] != name {
-		t.Errorf("it was %s, and is %s", name, second.told["name"])
+	second, name := start("--join", c.coordinator.facts["gossip"]), first.facts["name"]
+	if second.facts["name"] != name {
+		t.Errorf("it was %s, and is %s", name, second.facts["name"])
 	}
 	c.want(c.run("", submit...), 0, "3\n")
 	c.want(c.run("", "worker", "--token", "worker.token", "--name", "another"), 2, "", "the token old expired at")
@@ -89,7 +89,7 @@ func TestJoiningByToken(t *testing.T) {
 }
 
 func TestInvalidTokens(t *testing.T) {
-	w := place(t, map[string]string{"text": "hello"})
+	w := newWorld(t, map[string]string{"text": "hello"})
 	w.want(w.run("", "token", "create"), 2, "", "--role is missing")
 	w.want(w.run("", "token", "create", "--role", "client"), 2, "", "--name is missing")
 	w.want(w.run("", "token", "create", "--role", "worker", "--ca", "pki"), 1, "", "pki", "no such file")

@@ -12,7 +12,7 @@ import (
 )
 
 func TestVersion(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	sql := "\nSQL is not built in\n"
 	if duckdb.Built {
 		sql = "\nDuckDB v"

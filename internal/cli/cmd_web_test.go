@@ -36,11 +36,11 @@ func (b *browser) get(path, host string) (status int, text string) {
 }
 
 func TestWeb(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	id := c.submit("--name", "<b>bold</b>", "--shell", "--command", "echo spoken >&2; exit 3", "--retries", "0", "books/a.txt")
 	c.want(c.ask("watch", "-q", id), 1, "", "status 3")
-	w := c.serve("web", "--page", "127.0.0.1:0", "--server", c.coordinator.told["listen"])
-	at, err := url.Parse(w.told["address"])
+	w := c.serve("web", "--page", "127.0.0.1:0", "--server", c.coordinator.facts["listen"])
+	at, err := url.Parse(w.facts["address"])
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,7 +11,7 @@ import (
 
 // After the first signal, a worker finishes its running batches.
 func TestASignalDrainsAWorker(t *testing.T) {
-	c := place(t, books).cluster()
+	c := newWorld(t, books).cluster()
 	w := c.worker("w1")
 	c.fifo("began")
 	c.fifo("go")
@@ -27,7 +27,7 @@ func TestASignalDrainsAWorker(t *testing.T) {
 
 // After the second signal, a worker does not wait for its batches.
 func TestTheSecondSignalStopsAWorker(t *testing.T) {
-	c := place(t, books).cluster()
+	c := newWorld(t, books).cluster()
 	w := c.worker("w1")
 	c.fifo("began")
 	c.submit("--shell", "--command", "cat began; "+hangs, "books/a.txt")

@@ -12,7 +12,7 @@ import (
 )
 
 func TestWorkersAreListed(t *testing.T) {
-	c := place(t, nil).cluster()
+	c := newWorld(t, nil).cluster()
 	c.worker("w1", "--label", "gpu=yes", "--zone", "rack 7")
 	list := c.workers()
 	if len(list) != 1 {
@@ -31,7 +31,7 @@ func TestWorkersAreListed(t *testing.T) {
 }
 
 func TestCordonAndUncordon(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	got := c.ask("cordon", "w1")
 	if got.status != 0 || !strings.Contains(got.stdout, "cordoned") {
 		t.Errorf("%+v", got)
@@ -58,7 +58,7 @@ func TestCordonAndUncordon(t *testing.T) {
 }
 
 func TestDrainByLabel(t *testing.T) {
-	c := place(t, nil).cluster()
+	c := newWorld(t, nil).cluster()
 	leaves := c.worker("w1", "--label", "rack=7")
 	c.worker("w2", "--label", "rack=8")
 	if got := c.ask("drain", "--label", "rack=7", "--within", "5s"); got.status != 0 || !strings.Contains(got.stdout, "w1") || strings.Contains(got.stdout, "w2") {
@@ -70,7 +70,7 @@ func TestDrainByLabel(t *testing.T) {
 }
 
 func TestTopPrintsOnceInAPipe(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	id := c.submit("--function", "missing", "books/a.txt")
 	if got := c.output(c.ask("top")); !strings.HasPrefix(got, "1 job, ") || !strings.Contains(got, id) || !strings.Contains(got, "w1") {
 		t.Errorf("got %s", got)

@@ -22,7 +22,7 @@ func completions(w *world, run func(...string) outcome, words ...string) string 
 }
 
 func TestJobsAndWorkersComplete(t *testing.T) {
-	c := place(t, books).cluster()
+	c := newWorld(t, books).cluster()
 	c.worker("w1", "--label", "rack=7")
 	done := c.submit("--name", "count", "--command", "wc", "books/a.txt")
 	c.want(c.ask("watch", "-q", done), 0, "")
@@ -45,7 +45,7 @@ func TestJobsAndWorkersComplete(t *testing.T) {
 		}
 	}
 
-	server := c.coordinator.told["listen"]
+	server := c.coordinator.facts["listen"]
 	c.write("client.yaml", "server: "+server+"\n")
 	withoutVariable := func(args ...string) outcome { return c.run("", args...) }
 	for _, flag := range []string{"--server=" + server, "--config=client.yaml"} {
@@ -56,7 +56,7 @@ func TestJobsAndWorkersComplete(t *testing.T) {
 }
 
 func TestCompletionUsesCertificates(t *testing.T) {
-	c := guarded(t)
+	c := tlsCluster(t)
 	c.token("eve.token", "--role", "operator", "--name", "eve")
 	c.output(c.ask("ban", "--pki", "pki", "anna"))
 	if got := completions(c.world, c.ask, "unban", "--pki", "pki", ""); got != "anna\tbanned" {
@@ -69,7 +69,7 @@ func TestCompletionUsesCertificates(t *testing.T) {
 }
 
 func TestCompletionIsSilentAfterAnError(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	hung, err := net.Listen("tcp", "127.0.0.1:0") // it never answers
 	if err != nil {
 		t.Fatal(err)

@@ -5,7 +5,7 @@ import (
 )
 
 func TestUnreachableCoordinator(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	for _, args := range [][]string{{"list"}, {"workers"}, {"get", "x"}, {"cancel", "x"}, {"submit", "--command", "cat", "/dev/null"}} {
 		got := w.run("", append(args, "--server", "127.0.0.1:1")...)
 		w.want(got, 1, "", "no coordinator answers at 127.0.0.1:1", "refused", "MILLRACE_SERVER")
@@ -28,7 +28,7 @@ func TestServerAddress(t *testing.T) {
 
 // The error names the likely cause if the server is not a coordinator.
 func TestTheWrongPort(t *testing.T) {
-	c := place(t, nil).cluster()
+	c := newWorld(t, nil).cluster()
 	w := c.worker("w1")
-	c.want(c.run("", "workers", "--server", w.told["gossip"]), 1, "", "gossip port")
+	c.want(c.run("", "workers", "--server", w.facts["gossip"]), 1, "", "gossip port")
 }

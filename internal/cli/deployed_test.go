@@ -80,7 +80,7 @@ var (
 )
 
 // checkDeployed checks that each selector in the alerts and the dashboard matches a known series.
-func checkDeployed(t *testing.T, known figures) {
+func checkDeployed(t *testing.T, known metrics) {
 	t.Helper()
 	for _, query := range deployedQueries(t) {
 		selectors := selector.FindAllStringSubmatch(otherWords.ReplaceAllString(query, " "), -1)

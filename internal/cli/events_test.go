@@ -52,7 +52,7 @@ func programOutput(e *pb.Event) string { return e.GetProgramOutput().GetText() }
 func deadLetter(e *pb.Event) string    { return e.GetDeadLetter().GetRecord() }
 
 func TestEventsOfAJob(t *testing.T) {
-	c := place(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n"}).cluster()
+	c := newWorld(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n"}).cluster()
 	c.worker("w1")
 	job := []string{"--retries", "0", "--max-bad", "1", "--shell", "--command", `read x; echo "saw $x" >&2; [ $x = good ] && echo $x`, "?.txt"}
 	id := c.submit(job...)
@@ -85,7 +85,7 @@ func TestEventsOfAJob(t *testing.T) {
 }
 
 func TestEventsEndWithTheError(t *testing.T) {
-	w := place(t, map[string]string{"a.txt": "a\n", "o.txt": "old\n", "broken.yaml": "stages: 3\n"})
+	w := newWorld(t, map[string]string{"a.txt": "a\n", "o.txt": "old\n", "broken.yaml": "stages: 3\n"})
 	for _, test := range []struct{ args, code, message string }{
 		{"run --command false --retries 0 a.txt", "FAILED", "the job failed: "},
 		{"run --command cat", "INVALID", "no input"},
@@ -107,7 +107,7 @@ func TestEventsEndWithTheError(t *testing.T) {
 
 // Events reach a socket while the job runs, and a signal doesn't prevent the end event.
 func TestEventsOfAnInterruptedJob(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	ours, theirs := socketPair(t)
 	cmd := w.command("run", "--events", "/dev/fd/3", "--shell", "--command", "echo started >&2; sleep 1000", "books/a.txt")
 	cmd.ExtraFiles = []*os.File{theirs}
@@ -136,7 +136,7 @@ func (w *world) interruptAt(cmd *exec.Cmd, events io.Reader, text string) eventL
 
 // A second signal exits the process while the runner is still busy.
 func TestEventsEndBeforeAForcedExit(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	file, err := openForWriting(filepath.Join(w.dir, "events.jsonl"))
 	if err != nil {
 		t.Fatal(err)
@@ -167,7 +167,7 @@ func socketPair(t *testing.T) (ours, theirs *os.File) {
 }
 
 func TestEventsSayWhyAJobWaits(t *testing.T) {
-	c := place(t, books).cluster() // without a worker
+	c := newWorld(t, books).cluster() // without a worker
 	c.fifo("events")
 	cmd := c.client("submit", "--wait", "-q", "--events", "events", "--command", "cat", "books")
 	if err := cmd.Start(); err != nil {

@@ -15,19 +15,19 @@ import (
 // manyFiles is too many files for an inline plan.
 const manyFiles = api.MaxInlineFiles + 100
 
-// ofManyFiles creates a world whose files have one line of numbers each. The program picky fails
+// manyFilesWorld creates a world whose files have one line of numbers each. The program picky fails
 // on one of them.
-func ofManyFiles(t *testing.T) *world {
+func manyFilesWorld(t *testing.T) *world {
 	files := map[string]string{"broken": "n1050\n", "picky.sh": picky}
 	for i := range manyFiles {
 		files[fmt.Sprintf("in/%04d.txt", i)] = fmt.Sprintf("n%04d\n", i)
 	}
-	return place(t, files)
+	return newWorld(t, files)
 }
 
 func TestManyFilesInOneProcess(t *testing.T) {
 	needSQL(t)
-	w := ofManyFiles(t)
+	w := manyFilesWorld(t)
 	w.want(w.run("", "run", "-q", "--output-format", "csv", "--sql", "SELECT line FROM input", "in"), 0, "line\n"+numbers(manyFiles))
 	w.want(w.run("", "run", "-q", "--output-format", "csv", "--sql", "SELECT filename FROM input WHERE line = 'n1077'", "in"), 0, "filename\nin/1077.txt\n")
 	if got := w.run("", "run", "--explain", "--command", "cat", "in"); !strings.Contains(got.stdout, "1,100 files") {
@@ -42,7 +42,7 @@ func TestManyFilesAreRetried(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := ofManyFiles(t).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
+	c := manyFilesWorld(t).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
 	c.worker("w1")
 	submit := func(folder string) string {
 		id := c.submit("--max-bad", "1", "--retries", "0", "--batch-files", "200", "--command", "/bin/sh "+filepath.Join(c.dir, "picky.sh"), "--output", folder, "in")
@@ -68,7 +68,7 @@ func TestManyFilesAreRetried(t *testing.T) {
 
 // A bad record fails the job first, so that a new worker can continue it after the damage.
 func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
-	c := ofManyFiles(t).cluster("--store", "store")
+	c := manyFilesWorld(t).cluster("--store", "store")
 	first := c.worker("w1", "--slots", "1")
 	job := []string{"--retries", "0", "--batch-files", "600", "--command", "/bin/sh " + filepath.Join(c.dir, "picky.sh"), "in"}
 	id := c.submit(job...)
@@ -99,7 +99,7 @@ func TestManyFilesAreRestarted(t *testing.T) {
 		files[fmt.Sprintf("in/%04d.csv", i)] = "note,v\na,1\n"
 	}
 	files["in/1077.csv"] = lateCSV("0", "1.5")
-	w := place(t, files)
+	w := newWorld(t, files)
 	w.want(w.run("", "run", "--output-format", "csv", "--sql", "SELECT sum(v) AS s FROM input", "in"), 0, fmt.Sprintf("s\n%d.5\n", manyFiles), "the job started again", "1077.csv")
 }
 
@@ -107,7 +107,7 @@ func TestManyFilesAreRestarted(t *testing.T) {
 func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 	padding := strings.Repeat("x", 100<<10)
 	env := fmt.Sprintf("{A: %s, B: %[1]s, C: %[1]s, D: %[1]s, E: %[1]s, F: %[1]s}", padding)
-	c := place(t, map[string]string{"job.yaml": "source: {range: {to: 12}}\nbatch: {batches: 12}\nretries: 0\nstages:\n" +
+	c := newWorld(t, map[string]string{"job.yaml": "source: {range: {to: 12}}\nbatch: {batches: 12}\nretries: 0\nstages:\n" +
 		"  - {command: 'echo $F | cut -c -49999', command_options: {shell: true, env: " + env + "}}\n" +
 		"  - {command: 'wc -c; test -e mended', command_options: {shell: true}, exchange: collect}\n",
 	}).cluster("--store", "store")

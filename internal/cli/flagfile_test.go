@@ -10,7 +10,7 @@ import (
 
 func TestNoFlagOverwritesOtherData(t *testing.T) {
 	files := map[string]string{"a.csv": "x\n1\n2\n", "b.csv": "x\n3\n", "data.json": `{"file":"a"}` + "\n", "object.json": "{}\n", "in/empty.txt": ""}
-	w := place(t, files)
+	w := newWorld(t, files)
 	if err := os.Symlink("in/empty.txt", filepath.Join(w.dir, "link")); err != nil {
 		t.Fatal(err)
 	}
@@ -38,7 +38,7 @@ func TestNoFlagOverwritesOtherData(t *testing.T) {
 }
 
 func TestAFlagReplacesOnlyItsOwnOutput(t *testing.T) {
-	w := place(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n", "stats": ""})
+	w := newWorld(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n", "stats": ""})
 	run := func(stats, deadLetters, events string, inputs ...string) outcome {
 		return w.run("", append([]string{"run", "--command", "grep good", "--retries", "0", "--max-bad", "1", "--allow-bad",
 			"--stats", stats, "--dead-letters", deadLetters, "--events", events}, inputs...)...)

@@ -102,7 +102,7 @@ func TestNumbersForPeople(t *testing.T) {
 
 // A time that can't be is refused, not taken for the default.
 func TestTimesBelowNothing(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	for _, args := range [][]string{
 		{"drain", "--within", "-5s", "w1"},
 		{"submit", "--keep", "-5s", "--command", "wc", "books"},

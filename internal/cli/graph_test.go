@@ -62,7 +62,7 @@ stages:
   - repeat: {max_rounds: 2, stages: [{command: "sed 's/$/!/'"}]}`, "a,b!!\nc!!\n"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := place(t, graphFiles)
+			w := newWorld(t, graphFiles)
 			w.write("job.yaml", c.job)
 			w.want(w.run("", "run", "job.yaml"), 0, c.want)
 			w.want(w.run("", "run", "job.yaml", "--partitions", "2"), 0, c.want)
@@ -72,7 +72,7 @@ stages:
 
 func TestIterationsThatFail(t *testing.T) {
 	needSQL(t)
-	w := place(t, graphFiles)
+	w := newWorld(t, graphFiles)
 	for until, said := range map[string]string{
 		"SELECT max(n) > 9 FROM input": "stage s: `until` is not true after 2 rounds: raise max_rounds",
 		"SELECT n > 0 FROM input":      "stage s: `until` returns several rows",
@@ -88,7 +88,7 @@ func TestAnIterationContinuesAfterACrash(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skipf("SKIPPED: %v", err)
 	}
-	w := place(t, map[string]string{"a.csv": "n\n1\n", "step.csv": "s\n10\n", "f.py": `import os
+	w := newWorld(t, map[string]string{"a.csv": "n\n1\n", "step.csv": "s\n10\n", "f.py": `import os
 def f(r):
     with open("calls", "a") as calls:
         calls.write(f"{r['n']} ")
@@ -125,7 +125,7 @@ func TestExamplePageRank(t *testing.T) {
 	for _, name := range []string{"examples/pagerank/job.yaml", "examples/pagerank/links.csv"} {
 		files[name] = page(t, "../../"+name)
 	}
-	got := place(t, files).run("", "run", "examples/pagerank/job.yaml")
+	got := newWorld(t, files).run("", "run", "examples/pagerank/job.yaml")
 	want, rows := pageRank(csvRows(t, files["examples/pagerank/links.csv"])), csvRows(t, got.stdout)
 	if len(rows) != len(want) {
 		t.Fatalf("%d pages, want %d: %+v", len(rows), len(want), got)
@@ -180,7 +180,7 @@ func pageRank(links [][]string) map[string]float64 {
 
 func TestResultsOfEarlierJobs(t *testing.T) {
 	needSQL(t)
-	c := place(t, graphFiles).cluster()
+	c := newWorld(t, graphFiles).cluster()
 	c.worker("w")
 	c.write("job.yaml", `
 source: {files: [a.csv, b.csv]}

@@ -103,13 +103,15 @@ func addShortHelp(root *cobra.Command) {
 
 // shortHelp returns a command's common flags, or the common commands, after as many examples as fit.
 func shortHelp(cmd *cobra.Command) string {
-	head := fmt.Sprintf("%s.\n\nUsage:\n  %s\n\nExamples:\n", cmd.Short, cmd.UseLine())
-	var tail string
+	var line, tail string
 	if cmd.HasParent() {
+		line = cmd.UseLine()
 		tail = fmt.Sprintf("Common flags:\n%s\nFor details and all flags, run: %s --help\n", briefFlags(cmd), cmd.CommandPath())
 	} else {
+		line = "millrace COMMAND [flags]"
 		tail = fmt.Sprintf("Common commands:\n%s\nFor all commands, run: millrace --help\nFor one command, run: millrace COMMAND -h\n", briefCommands(cmd))
 	}
+	head := fmt.Sprintf("%s.\n\nUsage:\n  %s\n\nExamples:\n", cmd.Short, line)
 	for example := range strings.SplitSeq(cmd.Example, "\n\n") {
 		if example += "\n\n"; lineCount(head+example+tail) <= maxShortHelp {
 			head += example

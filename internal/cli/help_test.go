@@ -36,7 +36,7 @@ func TestEveryFlagIsInOneGroup(t *testing.T) {
 }
 
 func TestHelpFitsATerminal(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	for _, command := range append(commandPaths(docsApp(t).root()), "") {
 		got := w.run("", append(strings.Fields(command), "--help")...)
 		if got.status != 0 || !strings.Contains(got.stdout, "millrace") {
@@ -51,7 +51,7 @@ func TestHelpFitsATerminal(t *testing.T) {
 }
 
 func TestShortHelp(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	for _, command := range append(commandPaths(docsApp(t).root()), "") {
 		got := w.run("", append(strings.Fields(command), "-h")...)
 		if got.status != 0 || lineCount(got.stdout) > maxShortHelp || strings.Contains(got.stdout, "Examples:\nCommon") {
@@ -102,7 +102,7 @@ func commandPaths(cmd *cobra.Command) []string {
 }
 
 func TestUsageErrorsSuggestAFix(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	for _, test := range []struct {
 		args   []string
 		stderr string

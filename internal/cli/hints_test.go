@@ -19,7 +19,7 @@ func (w *world) wantHelp(help string, args ...string) {
 
 func TestMistakesInCommandsNameWhatHelps(t *testing.T) {
 	// Alone, because a script can't start while a child of a parallel test holds it open for writing.
-	w := alone(t, map[string]string{
+	w := newSerialWorld(t, map[string]string{
 		"a.txt": "one\n", "private.sh": "#!/bin/sh\ncat\n",
 		"dos.sh": "#!/bin/sh\r\ncat\r\n", "env.sh": "#!/usr/bin/env sh\r\ncat\r\n", "lost.sh": "#!/no/such/shell\n",
 	})
@@ -37,7 +37,7 @@ func TestMistakesInCommandsNameWhatHelps(t *testing.T) {
 }
 
 func TestMistakesInPathsNameWhatHelps(t *testing.T) {
-	w := place(t, map[string]string{"a.txt": "one\n", "a.txt.gz": "this is plain text\n", "job.yaml": "input: a.txt\nsql: FROM input\n"})
+	w := newWorld(t, map[string]string{"a.txt": "one\n", "a.txt.gz": "this is plain text\n", "job.yaml": "input: a.txt\nsql: FROM input\n"})
 	for path, help := range map[string]string{"a.txt.gz": "--compression none", "s3://b/x": "s3:// is not supported", ":::": "without :::", "~/*.txt": "$HOME"} {
 		w.wantHelp(help, "--command", "cat", path)
 	}
@@ -47,7 +47,7 @@ func TestMistakesInPathsNameWhatHelps(t *testing.T) {
 
 func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "id\n1\n"})
+	w := newWorld(t, map[string]string{"a.csv": "id\n1\n"})
 	w.wantHelp("customers.csv: no such file", "--sql", "FROM input JOIN 'customers.csv' USING (id)", "a.csv")
 	w.wantHelp("--table orders=FILE", "--sql", "FROM orders", "a.csv")
 	w.wantHelp("format options as flags", "--sql", "FROM read_csv('a.csv', header = true)", "a.csv")
@@ -57,7 +57,7 @@ func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
 
 func TestSkippedLinesAreReported(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "Sales of May\na,b\n1,2\n# checked\n3,4\n"})
+	w := newWorld(t, map[string]string{"a.csv": "Sales of May\na,b\n1,2\n# checked\n3,4\n"})
 	w.want(w.run("", "run", "--max-bad", "1", "--sql", "FROM input", "a.csv"), 0, "a,b\n1,2\n3,4\n",
 		`skipped a preamble of 1 line in each file, from "Sales of May" in a.csv`, "skipped lines that begin with # as comments")
 }
@@ -66,7 +66,7 @@ func TestSkippedLinesAreReported(t *testing.T) {
 func TestLaterDoubtsAreErrors(t *testing.T) {
 	needSQL(t)
 	many := "a,b\n# checked\n" + strings.Repeat("x,1\n", 700_000)
-	w := place(t, map[string]string{"hash.csv": many + "#f00,2\n", "plus.csv": many + "y,+43\n"})
+	w := newWorld(t, map[string]string{"hash.csv": many + "#f00,2\n", "plus.csv": many + "y,+43\n"})
 	w.want(w.run("", "run", "--sql", "SELECT sum(b) FROM input", "hash.csv"), 1, "", "--csv-comment '' reads them); --max-bad")
 	w.want(w.run("", "run", "--csv-comment", "#", "--sql", "SELECT sum(b) AS s FROM input", "hash.csv"), 0, "s\n700000\n")
 	w.want(w.run("", "run", "--sql", "SELECT sum(b) FROM input", "plus.csv"), 1, "", "--types 'b VARCHAR'")
@@ -76,7 +76,7 @@ func TestPythonFailureOffersMaxBadOnlyIfOtherRecordsPass(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)
 	}
-	w := place(t, map[string]string{"a.txt": "1\nx\n", "f.py": "def parse(line):\n    int(line)\ndef typo(line):\n    lien\n"})
+	w := newWorld(t, map[string]string{"a.txt": "1\nx\n", "f.py": "def parse(line):\n    int(line)\ndef typo(line):\n    lien\n"})
 	w.want(w.run("", "run", "--python", "f.py:parse", "a.txt"), 1, "", "a.txt at offset 2: ValueError", "line 2, in parse", `a.txt at offset 2: "x"`, "--max-bad N")
 	w.wantHelp("NameError", "--python", "f.py:typo", "a.txt", "--retries", "1")
 }

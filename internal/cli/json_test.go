@@ -9,7 +9,7 @@ func TestJSONDocuments(t *testing.T) {
 	needSQL(t)
 	const element = `{"a":1,"t":"some text to fill the sample"},`
 	long := `{"a":1,"t":"` + strings.Repeat("x", 5000) + `"}`
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"array.json.gz": gzipped("[" + strings.Repeat(element, 60_000) + `{"a":"x"}]`),
 		"joined.json":   strings.Repeat(long, 100),
 		"cut.json":      "[" + strings.Repeat(element, 10_000),
@@ -31,6 +31,6 @@ func TestJSONDocuments(t *testing.T) {
 
 func TestJSONFieldThatIsNullInTheSample(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.json": strings.Repeat(`{"id":1,"f":null}`+"\n", 150_000) + `{"id":2,"f":"x"}` + "\n"})
+	w := newWorld(t, map[string]string{"a.json": strings.Repeat(`{"id":1,"f":null}`+"\n", 150_000) + `{"id":2,"f":"x"}` + "\n"})
 	w.want(w.run("", "run", "--sql", "SELECT id, f FROM input WHERE f = 'x'", "a.json"), 0, "id,f\n2,x\n")
 }

@@ -55,15 +55,15 @@ type world struct {
 	temp string
 }
 
-// place is like alone, and also marks the test as parallel.
-func place(t *testing.T, files map[string]string) *world {
+// newWorld is like newSerialWorld, and also marks the test as parallel.
+func newWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	t.Parallel()
-	return alone(t, files)
+	return newSerialWorld(t, files)
 }
 
-// alone creates a world with the given files. The test fails if a process leaves temporary files.
-func alone(t *testing.T, files map[string]string) *world {
+// newSerialWorld creates a world with the given files. The test fails if a process leaves temporary files.
+func newSerialWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	w := &world{t, t.TempDir(), t.TempDir()}
 	for name, text := range files {

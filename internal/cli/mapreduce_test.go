@@ -29,7 +29,7 @@ func TestHadoopsWordCount(t *testing.T) {
 	for _, word := range slices.Sorted(maps.Keys(counts)) {
 		want += fmt.Sprintf("%s\t%d\n", word, counts[word])
 	}
-	w := place(t, files)
+	w := newWorld(t, files)
 	job := []string{"run", "-q", "--mapper", example + "/mapper.py", "--reducer", example + "/reducer.py"}
 	w.want(w.run("", append(job, "in", "--partitions=2")...), 0, want)
 	w.want(w.run("", append(job, "empty.txt")...), 0, "")
@@ -43,7 +43,7 @@ func TestReducersGetWholeKeysInByteOrder(t *testing.T) {
 		lines = append(lines, fmt.Sprintf("k%d\t%d", min(i*7919%1_000, 700), -i))
 	}
 	keyOf := func(line string) string { key, _, _ := strings.Cut(line, "\t"); return key }
-	w := place(t, map[string]string{"1.txt": strings.Join(lines[:10_000], "\n"), "2.txt": strings.Join(lines[10_000:], "\n") + "\n"})
+	w := newWorld(t, map[string]string{"1.txt": strings.Join(lines[:10_000], "\n"), "2.txt": strings.Join(lines[10_000:], "\n") + "\n"})
 	slices.SortStableFunc(lines, func(a, b string) int { return strings.Compare(keyOf(a), keyOf(b)) })
 	for _, partitions := range []int{1, 2, 3, 7} {
 		got := w.run("", "run", "-q", "--reducer", "cat; echo END", "--format=lines", "--partitions", fmt.Sprint(partitions), "?.txt")
@@ -68,7 +68,7 @@ func TestReducersGetWholeKeysInByteOrder(t *testing.T) {
 
 func TestSortBetweenOtherStages(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "k,n\nb,1\na,2\nb,3\n", "b.csv": "k,n\na,4\n"})
+	w := newWorld(t, map[string]string{"a.csv": "k,n\nb,1\na,2\nb,3\n", "b.csv": "k,n\na,4\n"})
 	const reducer = "{command: cat, exchange: sort}"
 	for stages, want := range map[string]string{
 		"{sql: FROM input}, " + reducer:                                                                                        "a\t2\na\t4\nb\t1\nb\t3\n",
@@ -84,7 +84,7 @@ func TestSortBetweenOtherStages(t *testing.T) {
 
 func TestMemoryErrorsNameTheSortOrTheQuery(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.txt": "b\na\n"})
+	w := newWorld(t, map[string]string{"a.txt": "b\na\n"})
 	job := []string{"run", "-q", "--slots", "2", "--max-memory", "1MiB", "--retries", "0", "a.txt"}
 	w.want(w.run("", append(job, "--mapper", "cat", "--reducer", "wc -l")...), 1, "", "the sort for the reducers", "--max-memory")
 	w.want(w.run("", append(job, "--sql", "SELECT line, count(*) FROM input GROUP BY line ORDER BY line")...), 1, "", "the query needs more memory", "--max-memory")

@@ -14,7 +14,7 @@ import (
 // shop has orders in folders of Parquet files, and smaller tables of text.
 func shop(t *testing.T) (w *world, answer func(query string) string) {
 	needSQL(t)
-	w = place(t, map[string]string{
+	w = newWorld(t, map[string]string{
 		"customers.csv": "id,country\n0,AT\n1,DE\n2,AT\n", "lands/a.csv.gz": gzipped("country;name\nAT;Austria\n"), "lands/b.csv": "country;name\nDE;Germany\n",
 		"rates.dat": `{"country": "AT", "rate": 2}` + "\n",
 	})
@@ -78,7 +78,7 @@ func TestQueriesNameFiles(t *testing.T) {
 }
 
 func TestMistakesInTables(t *testing.T) {
-	w := place(t, map[string]string{"a.csv": "id\n1\n", "b.csv": "n\n1\n", "job.yaml": "stages: [{sql: FROM t}]\ntables: {t: a.csv}\ntable_options: {t: {files: [x], csv: {quote: ab}}}\n"})
+	w := newWorld(t, map[string]string{"a.csv": "id\n1\n", "b.csv": "n\n1\n", "job.yaml": "stages: [{sql: FROM t}]\ntables: {t: a.csv}\ntable_options: {t: {files: [x], csv: {quote: ab}}}\n"})
 	needSQL(t)
 	w.wantHelp("no input", "--sql", "SELECT 1")
 	w.wantHelp("no input", "--sql", "FROM input, 'a.csv'")
@@ -96,7 +96,7 @@ func TestMistakesInTables(t *testing.T) {
 func TestATableRestartsItsJob(t *testing.T) {
 	needSQL(t)
 	const rows = 17_000 // more than a table's sample
-	w := place(t, map[string]string{"a.txt": "x\n", "t.csv": "v,pad\n" + strings.Repeat("1,"+strings.Repeat("x", 1000)+"\n", rows) + "0.5,x\n"})
+	w := newWorld(t, map[string]string{"a.txt": "x\n", "t.csv": "v,pad\n" + strings.Repeat("1,"+strings.Repeat("x", 1000)+"\n", rows) + "0.5,x\n"})
 	w.want(w.run("", "run", "--sql", "SELECT sum(v) AS s FROM input, 't.csv'", "a.txt"), 0, fmt.Sprintf("s\n%d.5\n", rows), "--table-option 't.csv.types=v DOUBLE'")
 }
 

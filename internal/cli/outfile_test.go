@@ -26,7 +26,7 @@ func (w *world) wantContent(name, want string) {
 
 func TestOutputFileFormats(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"in/a.csv": "k,v\nx,1\n", "in/b.csv": "k,v\ny,2\n"})
+	w := newWorld(t, map[string]string{"in/a.csv": "k,v\nx,1\n", "in/b.csv": "k,v\ny,2\n"})
 	for name, start := range map[string]string{
 		"o.parquet": "PAR1", "o.arrow": "ARROW1", "o.arrows": "\xff\xff\xff\xff", "o.csv": "k,v\n", "o.tsv": "k\tv\n",
 		"o.json": `{"k":"x"`, "o.csv.gz": "\x1f\x8b", "o.jsonl.zst": "\x28\xb5\x2f\xfd",
@@ -46,7 +46,7 @@ func TestOutputFileFormats(t *testing.T) {
 }
 
 func TestOutputFileOfAProgram(t *testing.T) {
-	w := place(t, map[string]string{"a.txt": "{}\n", "old.csv/.keep": ""})
+	w := newWorld(t, map[string]string{"a.txt": "{}\n", "old.csv/.keep": ""})
 	w.want(w.run("", "run", "--command", "cat", "a.txt", "-o", "o.json"), 0, "", "wrote 3 B to o.json")
 	w.wantContent("o.json", "{}\n")
 	for _, name := range []string{"empty.gz", "empty.zst", "empty.parquet"} {
@@ -61,7 +61,7 @@ func TestOutputFileOfAProgram(t *testing.T) {
 }
 
 func TestOutputFileKeepsOtherData(t *testing.T) {
-	w := place(t, map[string]string{"d/a.txt": "a\n", "d/o.txt": "old\n"})
+	w := newWorld(t, map[string]string{"d/a.txt": "a\n", "d/o.txt": "old\n"})
 	for _, test := range []struct {
 		args   string
 		status int
@@ -95,7 +95,7 @@ func TestOutputFileKeepsOtherData(t *testing.T) {
 }
 
 func TestOutputFileAfterAFailedRun(t *testing.T) {
-	w := place(t, fourFiles)
+	w := newWorld(t, fourFiles)
 	args := append([]string{"run", "--store", "store", "-o", "o.log"}, logging(w.dir)...)
 	w.want(w.run("", args...), 1, "")
 	w.write("fixed", "")
@@ -104,7 +104,7 @@ func TestOutputFileAfterAFailedRun(t *testing.T) {
 }
 
 func TestOutputFileOnACluster(t *testing.T) {
-	c := ofBooks(t)
+	c := bookCluster(t)
 	c.want(c.ask("submit", "--command", "wc -w", "books", "-o", "a.csv"), 2, "", "--wait")
 	c.want(c.ask("submit", "--wait", "--command", "wc -w", "books", "-o", "a.csv"), 0, "")
 	c.want(c.ask("submit", "--wait", "--keep", "0", "--command", "wc -w", "books", "-o", "b.csv"), 0, "")
@@ -120,7 +120,7 @@ func TestOutputFileOnACluster(t *testing.T) {
 }
 
 func TestARetrySaysHowToSaveTheOutputFile(t *testing.T) {
-	c := place(t, fourFiles).cluster()
+	c := newWorld(t, fourFiles).cluster()
 	c.worker("w1")
 	got := c.ask(append([]string{"submit", "--wait", "-o", "all.csv"}, logging(c.dir)...)...)
 	c.want(got, 1, "", " && millrace result ", `-o "all.csv"`)

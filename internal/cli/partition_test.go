@@ -55,7 +55,7 @@ func TestEachValueGetsOneFileInSourceOrder(t *testing.T) {
 		}
 		want[folder] += fmt.Sprintln(id)
 	}
-	w := place(t, map[string]string{"a.csv": strings.Join(rows, ""), "out/country=AT/year=2020/old.csv": "old", "out/country=US/old.csv": "old"})
+	w := newWorld(t, map[string]string{"a.csv": strings.Join(rows, ""), "out/country=AT/year=2020/old.csv": "old", "out/country=US/old.csv": "old"})
 	for _, more := range []string{"--batches=5", "--batches=3 --partitions=7"} {
 		args := []string{"run", "--sql", "FROM input", "a.csv", "-o", "out", "--overwrite", "--partition-by", "Country, year"}
 		w.want(w.run("", append(args, strings.Fields(more)...)...), 0, "", "wrote 15 files")
@@ -79,7 +79,7 @@ func TestOddValuesAreReadBack(t *testing.T) {
 	slices.Sort(folders)
 	value := "[" + strings.Join(values, ", ") + "][n + 1]"
 	check := "SELECT count(*) AS n, count(*) FILTER (k IS NOT DISTINCT FROM " + value + ") AS same FROM "
-	w := place(t, map[string]string{"a.csv": "n\n" + strings.Repeat("0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n10\n11\n", 2)})
+	w := newWorld(t, map[string]string{"a.csv": "n\n" + strings.Repeat("0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n10\n11\n", 2)})
 	db, err := duckdb.Open()
 	if err != nil {
 		t.Fatal(err)
@@ -105,7 +105,7 @@ func TestOddValuesAreReadBack(t *testing.T) {
 func TestPartitionsOfEveryKindOfResult(t *testing.T) {
 	needSQL(t)
 	const odd = `SELECT k::ENUM('b', 'a') AS k, 'x'::ENUM('x') AS e, n::HUGEINT << 125 AS h, '101'::BIT AS b, INTERVAL 1 MONTH AS i, n AS h FROM input WHERE n = 1`
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"a.csv": "k,n\na,1\nb,2\na,3\n",
 		"f.py":  "def f(record):\n    return record\n\ndef none(record):\n    pass\n",
 	})
@@ -130,7 +130,7 @@ func TestPartitionsOfEveryKindOfResult(t *testing.T) {
 
 func TestImpossiblePartitionsWriteNothing(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "k,n\na,1\nb,300\n"})
+	w := newWorld(t, map[string]string{"a.csv": "k,n\na,1\nb,300\n"})
 	for columns, message := range map[string]string{
 		"country": `no column "country" for --partition-by (sink.files.partition_by); its columns are k, n`,
 		"n,k":     "names all columns of the result",

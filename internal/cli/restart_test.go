@@ -42,7 +42,7 @@ func TestALateValueWidensItsColumn(t *testing.T) {
 		"passed on":        {lateCSV("2", "n/a"), "SELECT note AS lo, v AS hi FROM input WHERE note = 'end' ORDER BY note", "end,n/a", "VARCHAR"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := place(t, map[string]string{"a.csv": c.text})
+			w := newWorld(t, map[string]string{"a.csv": c.text})
 			got := w.run("", "run", "--time-zone", "UTC", "--sql", c.query, "a.csv")
 			w.want(got, 0, "lo,hi\n"+c.want+"\n", "millrace: the job started again: column v has", "--types 'v "+c.wider+"' avoids")
 		})
@@ -60,7 +60,7 @@ func TestALateValueIsABadRecord(t *testing.T) {
 		"a declared type": {lateCSV("2", "2.5"), []string{"--sql", "SELECT sum(v) FROM input", "--types", "v BIGINT"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := place(t, map[string]string{"a.csv": c.text})
+			w := newWorld(t, map[string]string{"a.csv": c.text})
 			got := w.run("", append([]string{"run", "a.csv"}, c.args...)...)
 			if w.want(got, 1, "", `the column "v" has`); strings.Contains(got.stderr, "started again") {
 				t.Error(got.stderr)
@@ -72,7 +72,7 @@ func TestALateValueIsABadRecord(t *testing.T) {
 // The batch that fails first sees only one of the values that need wider types.
 func TestASecondRunHoldsTheValuesOfAllBatches(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"a.csv": "note,v\nstart,9007199254740993\n" + strings.TrimPrefix(lateCSV("2", "2.5"), "note,v\n"),
 		"b.csv": late("note,v,w\n", wide+",1,1\n", "end,1.5,1"), "c.csv": late("note,v,w\n", wide+",1,1\n", "end,1,2.5"),
 	})
@@ -82,7 +82,7 @@ func TestASecondRunHoldsTheValuesOfAllBatches(t *testing.T) {
 
 func TestAColumnWithoutValuesInTheSample(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"a.csv":  lateCSV("", "9", "10"),
 		"a.json": late("", `{"note":"`+wide+`","v":null}`+"\n", `{"note":"end","v":9}`, `{"note":"end","v":10}`),
 	})
@@ -111,7 +111,7 @@ func TestALateJSONValueKeepsItsKind(t *testing.T) {
 	needSQL(t)
 	text := late(`{"note":"end","v":1,"s":{"a":1,"b":1}}`+"\n", `{"note":"`+wide+`","v":2,"s":{"a":2,"b":2}}`+"\n",
 		`{"note":"end","v":"x","s":{"a":1.5,"b":3}}`, `{"note":"end","v":3,"s":{"a":3,"b":2.5}}`)
-	w := place(t, map[string]string{"a.json": text})
+	w := newWorld(t, map[string]string{"a.json": text})
 	w.want(w.run("", "run", "--sql", "SELECT v, s.a + s.b AS sum FROM input WHERE note = 'end'", "a.json", "-o", "out.json"), 0, "",
 		"--types 'v JSON, s STRUCT(a DOUBLE, b DOUBLE)'")
 	w.wantContent("out.json", `{"v":1,"sum":2.0}`+"\n"+`{"v":"x","sum":4.5}`+"\n"+`{"v":3,"sum":5.5}`+"\n")
@@ -120,7 +120,7 @@ func TestALateJSONValueKeepsItsKind(t *testing.T) {
 func TestARestartWithEveryInputAndOutput(t *testing.T) {
 	needSQL(t)
 	text := lateCSV("94107", "01220")
-	w := place(t, map[string]string{"a.csv": text})
+	w := newWorld(t, map[string]string{"a.csv": text})
 	const lowest = "SELECT min(v) AS v FROM input"
 	w.want(w.run(text, "run", "--format", "csv", "--sql", lowest, "-"), 0, "v\n01220\n", `"01220" in /dev/stdin`)
 	w.want(w.run("", "run", "--store", "state", "--max-bad", "5", "--sql", lowest, "a.csv"), 0, "v\n01220\n", zipNote)
@@ -157,7 +157,7 @@ func TestARestartWithEveryInputAndOutput(t *testing.T) {
 
 func TestARestartOnACluster(t *testing.T) {
 	needSQL(t)
-	c := place(t, map[string]string{"a.csv": lateCSV("94107", "01220")}).cluster()
+	c := newWorld(t, map[string]string{"a.csv": lateCSV("94107", "01220")}).cluster()
 	c.worker("w1")
 	job := []string{"--output-format", "csv", "--sql", "SELECT min(v) AS v FROM input", "a.csv"}
 	c.want(c.ask(append([]string{"submit", "--wait", "--upload"}, job...)...), 0, "v\n01220\n", zipNote)

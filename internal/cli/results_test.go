@@ -11,7 +11,7 @@ func TestPythonReadsAndWritesRealValues(t *testing.T) {
 		t.Skipf("SKIPPED: no Python: %v", err)
 	}
 	const mixed = `{"v":1}` + "\n" + `{"v":"x"}` + "\n" + `{"v":[1,2]}` + "\n"
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"a.json": mixed, "in/1.csv": "n\n1\n", "in/2.csv": "n\n2\n3\n",
 		"f.py": "class BadRecord(Exception): pass\ndef same(r): return r\n" +
 			"def vary(r):\n  if r['n'] == 3: raise BadRecord('three')\n  return {'n': 1} if r['n'] == 1 else {'more': True, 'n': 2.5}\n",
@@ -21,7 +21,7 @@ func TestPythonReadsAndWritesRealValues(t *testing.T) {
 }
 
 func TestProgramOutputIsDeclaredOrText(t *testing.T) {
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"in/1.csv": "name,t\n", "in/2.csv": "name,t\nx,007\n", "in/3.csv": "name,t\ny,true\n",
 		"job.yaml": "source: {files: [in], csv: {header: true}}\nstages:\n" +
 			"  - {command: cat, command_options: {output_format: csv}, columns: 't VARCHAR, name VARCHAR'}\n  - sql: FROM input\n",
@@ -37,7 +37,7 @@ func TestPythonResultsInUnusualJobs(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skipf("SKIPPED: no Python: %v", err)
 	}
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"in/1.txt": "1\n", "in/2.txt": "2.5\n", "f.py": "def f(line): return {'n': eval(line)}\n", "bad.txt": "x\n",
 		"job.yaml": "source: {files: [in]}\nbatch: {files: 1}\nstages: [{python: 'f.py:f'}, {sql: FROM batch}]\n",
 	})

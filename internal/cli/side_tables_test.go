@@ -33,7 +33,7 @@ def f(line):
 
 func TestTablesBesideTheInput(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"in.txt": "2\n", "f.py": lookUp, "u.csv": "id\n1\n"})
+	w := newWorld(t, map[string]string{"in.txt": "2\n", "f.py": lookUp, "u.csv": "id\n1\n"})
 	outside := t.TempDir() // outside the worker's data root
 	for name, text := range map[string]string{"words.txt": "a\nthe\n", "users/land=AT/1.csv": "id;n\n1;0\n", "users/land=DE/1.csv": "id;n\n2;0\n"} {
 		path := filepath.Join(outside, name)

@@ -49,7 +49,7 @@ const hangs = "echo running >running; sleep 1000"
 func TestInterruptCancels(t *testing.T) {
 	for _, signal := range []syscall.Signal{syscall.SIGINT, syscall.SIGTERM} {
 		t.Run(signal.String(), func(t *testing.T) {
-			w := place(t, books)
+			w := newWorld(t, books)
 			cmd, _, stderr := w.started("run", "--shell", "--command", hangs, "books/a.txt")
 			if err := cmd.Process.Signal(signal); err != nil {
 				t.Fatal(err)
@@ -63,7 +63,7 @@ func TestInterruptCancels(t *testing.T) {
 
 // A second signal ends the process, even if a function never returns.
 func TestTheSecondSignalEndsAtOnce(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	cmd, _, _ := w.started("run", "--function", "forever", "books/a.txt")
 	for _, signal := range []syscall.Signal{syscall.SIGINT, syscall.SIGTERM} {
 		if err := cmd.Process.Signal(signal); err != nil {
@@ -97,7 +97,7 @@ func (w *world) gone(command string) {
 
 // If the reader closes the pipe, the job stops without an error.
 func TestClosedPipeEndsQuietly(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	cmd := w.command("run", "--shell", "--command", "yes | head -c 100000000", "books")
 	stderr := &bytes.Buffer{}
 	cmd.Stderr = stderr
@@ -126,7 +126,7 @@ func TestFullDiskUnderTheResultIsReported(t *testing.T) {
 		t.Skipf("no /dev/full: %v", err)
 	}
 	defer full.Close()
-	w := place(t, books)
+	w := newWorld(t, books)
 	cmd := w.command("run", "--command", "cat", "books")
 	cmd.Stdout = full
 	w.want(w.finish(cmd), 1, "", "write the result", "no space left")
@@ -145,7 +145,7 @@ func TestFailedWritesAreReported(t *testing.T) {
 	}
 	defer closed.Close()
 	nobody.Close()
-	w := place(t, books)
+	w := newWorld(t, books)
 	for _, args := range [][]string{{"version"}, {"version", "--json"}, {"schema"}, {"help"}, {"run", "--explain", "--command", "cat", "books"}} {
 		cmd := w.command(args...)
 		cmd.Stdout = full
@@ -160,7 +160,7 @@ func TestFailedWritesAreReported(t *testing.T) {
 
 // The next run removes the temporary folder of a process that was killed.
 func TestTheNextRunCleansUp(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	cmd, _, _ := w.started("run", "--shell", "--command", hangs, "books/a.txt")
 	if err := cmd.Process.Kill(); err != nil {
 		t.Fatal(err)

@@ -46,13 +46,13 @@ func TestRunReplacesAnInterruptedJob(t *testing.T) {
 			}
 		}
 		t.Run("key/"+signal.String(), func(t *testing.T) {
-			w := place(t, twoFiles)
+			w := newWorld(t, twoFiles)
 			stop(w, storedJob("--key", "K"))
 			w.want(w.run("", "run", "--store", "store", "--key", "K", "--command", "wc -c", "?.txt"), 0, "2\n2\n", "starting anew")
 			wantEmptyStore(w)
 		})
 		t.Run("folder/"+signal.String(), func(t *testing.T) {
-			w := place(t, twoFiles)
+			w := newWorld(t, twoFiles)
 			if err := os.Mkdir(filepath.Join(w.dir, "out"), 0o755); err != nil {
 				t.Fatal(err)
 			}
@@ -68,7 +68,7 @@ func TestRunReplacesAnInterruptedJob(t *testing.T) {
 }
 
 func TestRunLeavesARunningJobAlone(t *testing.T) {
-	w := place(t, twoFiles)
+	w := newWorld(t, twoFiles)
 	first := w.startedAndStored(storedJob("--key", "K"))
 	w.want(w.run("", "run", "--store", "store", "--key", "K", "--command", "cat", "?.txt"), 2, "", `--key "K" belongs to a different job`)
 	first.Process.Signal(syscall.SIGINT)

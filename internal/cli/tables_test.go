@@ -37,14 +37,14 @@ func TestTablesAreReadLikeInput(t *testing.T) {
 		selects = append(selects, "(SELECT coalesce(string_agg(DISTINCT v::VARCHAR, ' ' ORDER BY v::VARCHAR), '') FROM t_"+name+") AS t_"+name)
 		want = append(want, `"t_`+name+`":"`+table.want+`"`)
 	}
-	w := place(t, files)
+	w := newWorld(t, files)
 	w.want(w.run("", append(args, "--sql", "SELECT "+strings.Join(selects, ", ")+" FROM input")...),
 		0, "{"+strings.Join(want, ",")+"}\n", "skipped a preamble of 1 line", "packed.csv.gz (the table t_packed)")
 }
 
 func TestBadRecordsInTables(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{
+	w := newWorld(t, map[string]string{
 		"a.txt": "x\n", "t.csv": "id,amount\n1,5\n2,6\nTotal,,11\n",
 		"deep.json": `{"a":1}` + "\n" + `{"a":` + strings.Repeat("[", 400_000) + strings.Repeat("]", 400_000) + "}\n",
 	})
@@ -57,14 +57,14 @@ func TestBadRecordsInTables(t *testing.T) {
 
 func TestColumnsOfTablesHideVirtualOnes(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"f.csv": "offset,filename\n7,x\n", "big.csv": "k\n" + strings.Repeat("7\n", 20)})
+	w := newWorld(t, map[string]string{"f.csv": "offset,filename\n7,x\n", "big.csv": "k\n" + strings.Repeat("7\n", 20)})
 	w.want(w.run("", "run", "--sql", `SELECT (SELECT count(*) FROM 'big.csv' WHERE k = "offset" AND filename = 'x') AS n FROM 'f.csv'`), 0, "n\n20\n")
 }
 
 func TestAStreamSkipsAPreamble(t *testing.T) {
 	needSQL(t)
 	const text = "Sales of May\nk,n\na,1\nb,2\n"
-	w := place(t, map[string]string{"a.csv": text})
+	w := newWorld(t, map[string]string{"a.csv": text})
 	for _, input := range [][]string{{"--follow", "--format", "csv", "-"}, {"--until", "now", "a.csv"}} {
 		w.want(w.run(text, append([]string{"run", "--sql", "SELECT k, n + 1 AS m FROM input"}, input...)...), 0, "k,m\na,2\nb,3\n")
 	}
@@ -72,7 +72,7 @@ func TestAStreamSkipsAPreamble(t *testing.T) {
 
 func TestParquetFilesThatDiffer(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.txt": "x\n"})
+	w := newWorld(t, map[string]string{"a.txt": "x\n"})
 	for file, values := range map[string]string{
 		"1.parquet": "1 AS a, NULL AS n, 16777217 AS f, {'x': 1} AS s",
 		"2.parquet": "1.5::DOUBLE AS a, 'x' AS n, 0.5::FLOAT AS f, {'x': 2.5::DOUBLE, 'y': 3} AS s, 'new' AS b",
@@ -85,7 +85,7 @@ func TestParquetFilesThatDiffer(t *testing.T) {
 
 func TestUnitedFilesRoundNoInteger(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.txt": "x\n"})
+	w := newWorld(t, map[string]string{"a.txt": "x\n"})
 	for file, value := range map[string]string{"large.parquet": "-9007199254740993", "exact.parquet": "9007199254740991", "half.parquet": "0.5::DOUBLE", "huge.parquet": "1e18"} {
 		w.want(w.run("", "run", "--sql", "SELECT "+value+" AS n, 1 AS k FROM input", "a.txt", "-o", file), 0, "")
 	}
@@ -98,7 +98,7 @@ func TestUnitedFilesRoundNoInteger(t *testing.T) {
 
 func TestTextOptionsReachTheReader(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"de.csv": "a||b||c\n1.234,5||NA||x\n2,5||3\n", "fasta.csv": ">a\nAC\nGT\n>b\nTT\n"})
+	w := newWorld(t, map[string]string{"de.csv": "a||b||c\n1.234,5||NA||x\n2,5||3\n", "fasta.csv": ">a\nAC\nGT\n>b\nTT\n"})
 	w.want(w.run("", "run", "--csv-delimiter", "||", "--csv-null", "NA", "--csv-decimal", ",", "--csv-thousands", ".", "--csv-null-padding",
 		"--sql", "SELECT a + 1 AS a, b + 1 AS b, c FROM input", "de.csv"), 0, "a,b,c\n1235.5,,x\n3.5,4,\n")
 	for _, input := range [][]string{{"fasta.csv"}, {"--follow", "-"}, {"--until", "now", "fasta.csv"}} {
@@ -134,7 +134,7 @@ const joinOfPipes = "SELECT filename, sum(input.n * t.n) AS s FROM input JOIN t 
 
 func TestPipesAsInputAndTables(t *testing.T) {
 	needSQL(t)
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	w.feed([]string{"k,n", "a,2", "b,3"}, "table", "in.csv")
 	w.want(w.run("k,n\na,5\n", "run", "--format", "csv", "--table", "t=table", "--sql", joinOfPipes, "in.csv", "-"), 0, "filename,s\n/dev/stdin,10\nin.csv,13\n")
 	w.feed([]string{"k,n", "a,2", "b,3", "c"}, "bad.csv")
@@ -146,7 +146,7 @@ func TestPipesAsInputAndTables(t *testing.T) {
 
 func TestSubmitUploadsPipesAndTables(t *testing.T) {
 	needSQL(t)
-	c := place(t, nil).cluster()
+	c := newWorld(t, nil).cluster()
 	c.worker("w")
 	outside := filepath.Join(t.TempDir(), "t.parquet") // outside the worker's data root
 	c.want(c.run("k,n\nb,7\n", "run", "--format", "csv", "--sql", "FROM input", "-", "-o", outside), 0, "")

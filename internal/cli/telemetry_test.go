@@ -26,16 +26,15 @@ import (
 	"github.com/millrace/millrace/internal/mtls"
 )
 
-// figures are what a process told Prometheus.
-type figures map[string]*dto.MetricFamily
+// metrics are a process's Prometheus metrics, by name.
+type metrics map[string]*dto.MetricFamily
 
-// scrape reads the figures of a process as Prometheus does, and sees whether their names
-// are as it wants them.
-func (p *process) scrape(as *tls.Config) figures {
+// scrape reads a process's metrics as Prometheus does, and checks their names against its conventions.
+func (p *process) scrape(tlsConfig *tls.Config) metrics {
 	p.Helper()
-	client := http.Client{Transport: &http.Transport{TLSClientConfig: as}, Timeout: patience}
+	client := http.Client{Transport: &http.Transport{TLSClientConfig: tlsConfig}, Timeout: patience}
 	defer client.CloseIdleConnections()
-	answer, err := client.Get("https://" + p.told["metrics"] + "/metrics")
+	answer, err := client.Get("https://" + p.facts["metrics"] + "/metrics")
 	if err != nil {
 		p.Fatal(err)
 	}
@@ -52,8 +51,8 @@ func (p *process) scrape(as *tls.Config) figures {
 	return families
 }
 
-// value is that of the series whose labels have the values given.
-func (f figures) value(t *testing.T, name string, values ...string) float64 {
+// value returns the value of the series with the given label values.
+func (f metrics) value(t *testing.T, name string, values ...string) float64 {
 	t.Helper()
 	for _, m := range f[name].GetMetric() {
 		if !slices.EqualFunc(m.GetLabel(), values, func(l *dto.LabelPair, v string) bool { return l.GetValue() == v }) {
@@ -65,9 +64,9 @@ func (f figures) value(t *testing.T, name string, values ...string) float64 {
 	return -1
 }
 
-// secured gives all processes of a test one certificate, and returns how Prometheus shows
-// another one.
-func secured(t *testing.T) *tls.Config {
+// useTLS gives all processes of a test one certificate. It returns the TLS configuration of a scraper,
+// which has its own certificate.
+func useTLS(t *testing.T) *tls.Config {
 	t.Helper()
 	dir := t.TempDir()
 	if err := identity.MakeCA(dir, time.Hour); err != nil {
@@ -101,25 +100,25 @@ func secured(t *testing.T) *tls.Config {
 	return &tls.Config{RootCAs: cas, Certificates: []tls.Certificate{cert}}
 }
 
-// What Prometheus reads is what clients are told, and does not go down when a job is
-// forgotten. Alerts and dashboard ask for what there is.
+// The metrics match the job's statistics, and don't decrease when the job is removed. The alerts and
+// the dashboard use only metrics that exist.
 func TestMetrics(t *testing.T) {
-	as := secured(t)
-	c := alone(t, books).cluster("--metrics", "127.0.0.1:0")
+	tlsConfig := useTLS(t)
+	c := newSerialWorld(t, books).cluster("--metrics", "127.0.0.1:0")
 	w := c.worker("w1", "--metrics", "127.0.0.1:0")
 	c.fifo("go")
 	id := c.submit("--shell", "--command", "cat go; cat", "books/a.txt")
 	c.until(id, running)
-	if now := c.coordinator.scrape(as); now.value(t, "millrace_slots_used") != 1 || now.value(t, "millrace_batches", "leased") != 1 {
+	if now := c.coordinator.scrape(tlsConfig); now.value(t, "millrace_slots_used") != 1 || now.value(t, "millrace_batches", "leased") != 1 {
 		t.Errorf("while a batch runs: %v", now)
 	}
-	if used := w.scrape(as).value(t, "millrace_worker_slots_used"); used != 1 {
+	if used := w.scrape(tlsConfig).value(t, "millrace_worker_slots_used"); used != 1 {
 		t.Errorf("the worker uses %v slots", used)
 	}
 	c.release("go")
 	job := c.until(id, func(j *pb.Job) bool { return j.Ended != nil })
 	c.ask("rm", id)
-	now := c.coordinator.scrape(as)
+	now := c.coordinator.scrape(tlsConfig)
 	for _, f := range []struct {
 		name, label string
 		want        float64
@@ -130,17 +129,17 @@ func TestMetrics(t *testing.T) {
 		{"millrace_slot_seconds_total", "useful", job.Stats.SlotTime.Useful.AsDuration().Seconds()},
 	} {
 		if got := now.value(t, f.name, strings.Fields(f.label)...); got != f.want {
-			t.Errorf("%s{%s} is %v, and clients were told %v", f.name, f.label, got, f.want)
+			t.Errorf("%s{%s} is %v, and the job's status has %v", f.name, f.label, got, f.want)
 		}
 	}
-	worker := w.scrape(as)
-	if got := worker.value(t, "millrace_worker_batch_seconds", "done"); got != float64(job.Stats.BatchesDone)+1 { // and the plan
-		t.Errorf("the worker has done %v batches, and clients were told %d", got, job.Stats.BatchesDone)
+	worker := w.scrape(tlsConfig)
+	if got := worker.value(t, "millrace_worker_batch_seconds", "done"); got != float64(job.Stats.BatchesDone)+1 { // planning counts as a batch
+		t.Errorf("the worker has done %v batches, and the job's status has %d", got, job.Stats.BatchesDone)
 	}
 	c.ask("submit", "--wait", "--retries", "0", "--command", "false", "books/a.txt")
-	now = c.coordinator.scrape(as)
+	now = c.coordinator.scrape(tlsConfig)
 	if ended, failed := now.value(t, "millrace_jobs_ended_total", "failed"), now.value(t, "millrace_batch_failures_total", "retryable"); ended != 1 || failed < 1 {
-		t.Errorf("of a job that failed: %v jobs, %v attempts", ended, failed)
+		t.Errorf("after a failed job: %v jobs, %v attempts", ended, failed)
 	}
 	maps.Copy(now, worker)
 	checkDeployed(t, now)
@@ -149,72 +148,72 @@ func TestMetrics(t *testing.T) {
 // spans collects the trace spans that processes send.
 type spans struct {
 	collector.UnimplementedTraceServiceServer
-	come chan []*tracepb.Span
+	received chan []*tracepb.Span
 }
 
-// Export takes some.
+// Export receives spans from a process.
 func (s spans) Export(_ context.Context, r *collector.ExportTraceServiceRequest) (*collector.ExportTraceServiceResponse, error) {
-	for _, of := range r.GetResourceSpans() {
-		for _, by := range of.GetScopeSpans() {
-			s.come <- by.GetSpans()
+	for _, resource := range r.GetResourceSpans() {
+		for _, scope := range resource.GetScopeSpans() {
+			s.received <- scope.GetSpans()
 		}
 	}
 	return &collector.ExportTraceServiceResponse{}, nil
 }
 
-// receiveSpans has all processes of a test send their spans here.
+// receiveSpans starts a collector, and makes all processes of the test export to it.
 func receiveSpans(t *testing.T) spans {
 	t.Helper()
-	s := spans{come: make(chan []*tracepb.Span, 100)}
+	s := spans{received: make(chan []*tracepb.Span, 100)}
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	server := grpc.NewServer()
 	collector.RegisterTraceServiceServer(server, s)
-	go server.Serve(listener) //nolint:errcheck // it ends with the test
+	go server.Serve(listener) //nolint:errcheck // Serve returns when the test ends
 	t.Cleanup(server.Stop)
 	t.Setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://"+listener.Addr().String())
 	t.Setenv("OTEL_BSP_SCHEDULE_DELAY", "50") // milliseconds
 	return s
 }
 
-// A job's trace has its submission, the job, each of its leases, and what they did.
+// A job's trace has spans for the submission, the job, each lease, and the work within a lease.
 func TestTrace(t *testing.T) {
-	come := receiveSpans(t).come
-	c := alone(t, books).cluster()
+	received := receiveSpans(t).received
+	c := newSerialWorld(t, books).cluster()
 	c.worker("w1")
 	id := c.submit("--command", "wc -w", "books")
 	c.until(id, func(j *pb.Job) bool { return j.Ended != nil })
 
 	byID, count := map[string]*tracepb.Span{}, map[string]int{}
-	late := time.After(patience)
-	for count["submit"] < 1 || count["job"] < 1 || count["lease"] < 4 || count["write"] < 3 { // of the plan, and of three files
+	timeout := time.After(patience)
+	for count["submit"] < 1 || count["job"] < 1 || count["lease"] < 4 || count["write"] < 3 { // one lease plans, and three read a file each
 		select {
-		case some := <-come:
-			for _, s := range some {
+		case batch := <-received:
+			for _, s := range batch {
 				byID[string(s.GetSpanId())] = s
 				count[s.GetName()]++
 			}
-		case <-late:
-			t.Fatalf("of the trace have come %v", count)
+		case <-timeout:
+			t.Fatalf("received only these spans: %v", count)
 		}
 	}
 	parents := map[string]string{"submit": "", "job": "submit", "lease": "job", "read": "lease", "process": "lease", "write": "lease"}
 	for _, s := range byID {
-		above := byID[string(s.GetParentSpanId())]
-		if want, known := parents[s.GetName()]; !known || above.GetName() != want || above != nil && string(above.GetTraceId()) != string(s.GetTraceId()) {
-			t.Errorf("%s is below %q", s.GetName(), above.GetName())
+		parent := byID[string(s.GetParentSpanId())]
+		if want, known := parents[s.GetName()]; !known || parent.GetName() != want || parent != nil && string(parent.GetTraceId()) != string(s.GetTraceId()) {
+			t.Errorf("%s is below %q", s.GetName(), parent.GetName())
 		}
 		if s.GetName() != "lease" {
 			continue
 		}
-		about := map[string]string{}
+		attributes := map[string]string{}
 		for _, a := range s.GetAttributes() {
-			about[a.GetKey()] = a.GetValue().GetStringValue()
+			attributes[a.GetKey()] = a.GetValue().GetStringValue()
 		}
-		if about["millrace.job"] != id || about["millrace.worker"] != "w1" || about["millrace.outcome"] != "done" {
-			t.Errorf("a lease: %v", about)
+		if attributes["millrace.job"] != id || attributes["millrace.worker"] != "w1" || attributes["millrace.outcome"] != "done" {
+			t.Errorf("a lease: %v", attributes)
 		}
 	}
 	if count["read"] != 3 || count["process"] != 3 {

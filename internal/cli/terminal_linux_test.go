@@ -56,14 +56,14 @@ func (w *world) onTerminal(cmd *exec.Cmd, started func()) string {
 
 func TestAnotherUsersResultCannotControlTheTerminal(t *testing.T) {
 	const escape, filtered = "a\x1b[2Jb", "a?[2Jb"
-	w := place(t, map[string]string{"e.txt": escape + "\n"})
+	w := newWorld(t, map[string]string{"e.txt": escape + "\n"})
 	w.run("", "certs", "pki")
 	as := func(name string, args ...string) []string {
 		return append(args, "--tls-cert", "pki/"+name+".crt", "--tls-key", "pki/"+name+".key", "--tls-ca", "pki/ca.crt")
 	}
 	gossip := []string{"--gossip-key-file", "pki/gossip.key"}
 	c := &cluster{w, w.serve(slices.Concat(as("coordinator", "coordinator", "--listen", "127.0.0.1:0", "--share-store"), gossip)...)}
-	w.serve(slices.Concat(as("worker", "worker", "--join", c.coordinator.told["gossip"], "--data-root", ".", "--allow-command", "*", "--sandbox", "auto"), gossip)...)
+	w.serve(slices.Concat(as("worker", "worker", "--join", c.coordinator.facts["gossip"], "--data-root", ".", "--allow-command", "*", "--sandbox", "auto"), gossip)...)
 	c.fifo("go")
 	result := func(user, id string, started func()) string {
 		return w.onTerminal(c.client(as(user, "result", "-q", id)...), started)

@@ -19,7 +19,7 @@ import (
 
 // A job outlives its coordinator, and a copy of the store is a backup of it.
 func TestStoreIsChecked(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	store := filepath.Join(w.dir, "store")
 	c := w.cluster("--store", store)
 	c.worker("w1")
@@ -93,7 +93,7 @@ func writeLog(t *testing.T, folder string, fact []byte) {
 
 // A log that no coordinator of this version can read stays unchanged, also with --force.
 func TestUnreadableBackupIsRefused(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	for want, fact := range map[string][]byte{
 		"a newer version":    protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil),
 		"use another backup": state.Encode(&facts.PauseSet{Job: 7}), // there is no such job
@@ -110,7 +110,7 @@ func TestUnreadableBackupIsRefused(t *testing.T) {
 }
 
 func TestNoStore(t *testing.T) {
-	w := place(t, books)
+	w := newWorld(t, books)
 	w.want(w.run("", "store", "check"), 2, "", "which store?")
 	w.want(w.run("", "store", "check", "nowhere"), 1, "", "nowhere")
 	w.want(w.run("", "store", "check", "books"), 1, "", "no coordinator has ever used")

@@ -144,6 +144,7 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 			continue
 		}
 		reasons := l.ledger.Explain(j.ID)
+		b.checkGathering(l, j, reasons)
 		streams := j.StagePlan(len(j.Stages)-1).GetCut().GetSerial() && len(l.ledger.Leases(j.ID, 1, 0)) > 0
 		if len(reasons) == 0 && !streams {
 			b.fail("job %d waits without a reason%s", j.ID, details)
@@ -166,6 +167,9 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	r, s := plan.RangeOf(g.Lease.Range), l.ledger.State()
 	j := s.Job(r.Job)
 	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.Basis}
+	if g.Lease.Kind == plan.KindProcess {
+		b.checkHandover(l, r)
+	}
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
 	inputs := len(g.Lease.Inputs)

@@ -24,7 +24,8 @@ type leader struct {
 	links      map[plan.WorkerID]*link
 	renewed    map[plan.WorkerID]plan.Time // each worker's last attach, heartbeat or grant
 	arriving   *link                       // the link whose attach the ledger is handling
-	wakes      int                         // counts timers; only the last one fires
+	handover   handover
+	wakes      int // counts timers; only the last one fires
 }
 
 // lead begins a term.
@@ -33,8 +34,9 @@ func (c *coordinator) lead(term plan.Term) {
 	c.w.trace("%s leads in term %d", c.name, term)
 	c.w.checker.checkLeaderState(c)
 	durable := c.replica.State.Facts
+	inherited := newHandover(c.replica.State, c.w.params.ledger, c.clock())
 	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
-	l.renewed = map[plan.WorkerID]plan.Time{}
+	l.renewed, l.handover = map[plan.WorkerID]plan.Time{}, inherited
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
 	c.step(ledger.Ticked{})
@@ -51,6 +53,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 		l.w.trace("%s   fact %s", l.name, printable{f})
 	}
 	l.noteRenewals(d.Orders)
+	l.handover.note(e)
 	l.w.checker.checkDecision(l, &d)
 	for _, o := range d.Orders {
 		if g, is := o.(ledger.Grant); is {

@@ -1,0 +1,76 @@
+package sim
+
+import (
+	"math"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+)
+
+// This file checks that a new leader waits for the previous leader's workers, and that only
+// inherited jobs wait.
+
+// handover is what a leader has inherited.
+type handover struct {
+	lastJob plan.JobID
+	facts   uint64
+	until   plan.Time       // the leader waits for the missing workers until then
+	missing []plan.WorkerID // workers that have not attached, and that gossip has not reported gone
+}
+
+func newHandover(s *state.State, c ledger.Config, at plan.Time) handover {
+	return handover{lastJob: s.LastJob, facts: s.Facts, until: at.Add(min(c.Grace, c.Fleet.Gone)), missing: slices.Clone(s.Workers)}
+}
+
+// note follows the events that end the wait for a worker.
+func (h *handover) note(e ledger.Event) {
+	var found plan.WorkerID
+	switch e := e.(type) {
+	case ledger.WorkerAttached:
+		found = e.Worker
+	case ledger.Gossiped:
+		if e.Opinion == pb.GossipOpinion_GOSSIP_OPINION_DEAD || e.Opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
+			found = e.Worker
+		}
+	}
+	h.missing = slices.DeleteFunc(h.missing, func(id plan.WorkerID) bool { return id == found })
+}
+
+// checkGathering checks that a job doesn't wait for old leases if this leader has added or retried it.
+func (b *checker) checkGathering(l *leader, j *state.Job, reasons []why.Reason) {
+	inherited := j.ID <= l.handover.lastJob && j.Basis <= l.handover.facts
+	if !inherited && slices.ContainsFunc(reasons, func(r why.Reason) bool { return r.Kind == why.Gathering }) {
+		b.fail("job %d waits for the workers of a leader that never ran it", j.ID)
+	}
+}
+
+// checkHandover checks that a range is not leased while a missing worker still processes it.
+func (b *checker) checkHandover(l *leader, r plan.Range) {
+	if l.ledger.Now() >= l.handover.until {
+		return
+	}
+	s := l.ledger.State()
+	overlaps := func(o plan.Range) bool {
+		sameStage := o.Job == r.Job && o.Stage == r.Stage
+		return sameStage && o.From < r.To && r.From < o.To
+	}
+	adopted := func(x why.Lease) bool { return overlaps(x.Range) && x.Age > 0 }
+	if slices.ContainsFunc(l.ledger.Leases(r.Job, math.MaxInt, 0), adopted) { // the grant is speculative
+		return
+	}
+	runsIt := func(a *attempt) bool {
+		if a.Kind != plan.KindProcess || !overlaps(a.Range) || a.Fence.Term >= l.term {
+			return false
+		}
+		return s.BasisIntact(a.Fence) && a.Fence.Basis >= s.Job(r.Job).Basis
+	}
+	for _, k := range b.w.workers {
+		if slices.Contains(l.handover.missing, k.id) && slices.ContainsFunc(k.attempts, runsIt) {
+			b.fail("%v is leased again before %s had the time to report it", r, k.name)
+		}
+	}
+}

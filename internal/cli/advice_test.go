@@ -9,11 +9,11 @@ func TestAdviceFitsTheFailure(t *testing.T) {
 	needSQL(t)
 	c := newWorld(t, map[string]string{"a.csv": "k,v\n1,7\n2,x\n", "b.csv": "k,w\n1,8\n2,9\n"}).cluster()
 	c.worker("w")
-	check := func(said string, unsaid []string, args ...string) {
+	check := func(wanted string, unwanted []string, args ...string) {
 		t.Helper()
 		got := c.ask(append([]string{"submit", "--wait"}, args...)...)
-		c.want(got, 1, "", said)
-		for _, text := range unsaid {
+		c.want(got, 1, "", wanted)
+		for _, text := range unwanted {
 			if strings.Contains(got.stderr, text) {
 				t.Errorf("%q says %q:\n%s", args, text, got.stderr)
 			}

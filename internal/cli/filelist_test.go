@@ -109,13 +109,13 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 	env := fmt.Sprintf("{A: %s, B: %[1]s, C: %[1]s, D: %[1]s, E: %[1]s, F: %[1]s}", padding)
 	c := newWorld(t, map[string]string{"job.yaml": "source: {range: {to: 12}}\nbatch: {batches: 12}\nretries: 0\nstages:\n" +
 		"  - {command: 'echo $F | cut -c -49999', command_options: {shell: true, env: " + env + "}}\n" +
-		"  - {command: 'wc -c; test -e mended', command_options: {shell: true}, exchange: collect}\n",
+		"  - {command: 'wc -c; test -e fixed', command_options: {shell: true}, exchange: collect}\n",
 	}).cluster("--store", "store")
 	first := c.worker("w1")
 	id, other := c.submit("job.yaml"), c.submit("job.yaml")
 	c.want(c.ask("watch", id), 1, "", "exited with status 1")
 	c.want(c.ask("watch", other), 1, "", "exited with status 1")
-	c.write("mended", "")
+	c.write("fixed", "")
 	c.want(c.ask("retry", "-q", id), 0, "")
 	c.want(c.ask("result", "-q", id), 0, "600000\n")
 	if leases, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/2/stage-2/overflow-*")); len(leases) != 1 {

@@ -73,12 +73,12 @@ stages:
 func TestIterationsThatFail(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, graphFiles)
-	for until, said := range map[string]string{
+	for until, wantError := range map[string]string{
 		"SELECT max(n) > 9 FROM input": "stage s: `until` is not true after 2 rounds: raise max_rounds",
 		"SELECT n > 0 FROM input":      "stage s: `until` returns several rows",
 	} {
 		w.write("job.yaml", "source: {files: [a.csv]}\nstages: [{name: s, repeat: {max_rounds: 2, stages: [{sql: FROM s}], until: "+until+"}}]")
-		w.want(w.run("", "run", "job.yaml"), 1, "", said)
+		w.want(w.run("", "run", "job.yaml"), 1, "", wantError)
 	}
 }
 

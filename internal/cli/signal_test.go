@@ -115,7 +115,7 @@ func TestClosedPipeEndsQuietly(t *testing.T) {
 	got := w.outcomeOf(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
 	w.want(got, 0, "")
 	if got.stderr != "" {
-		t.Errorf("said: %s", got.stderr)
+		t.Errorf("standard error: %s", got.stderr)
 	}
 	w.gone("yes")
 }
@@ -139,12 +139,12 @@ func TestFailedWritesAreReported(t *testing.T) {
 		t.Skipf("no /dev/full: %v", err)
 	}
 	defer full.Close()
-	nobody, closed, err := os.Pipe()
+	readEnd, closed, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer closed.Close()
-	nobody.Close()
+	readEnd.Close()
 	w := newWorld(t, books)
 	for _, args := range [][]string{{"version"}, {"version", "--json"}, {"schema"}, {"help"}, {"run", "--explain", "--command", "cat", "books"}} {
 		cmd := w.command(args...)
@@ -153,7 +153,7 @@ func TestFailedWritesAreReported(t *testing.T) {
 		cmd = w.command(args...)
 		cmd.Stdout = closed
 		if got := w.finish(cmd); got.status != 0 || got.stderr != "" {
-			t.Errorf("%v, read by nobody: %+v", args, got)
+			t.Errorf("%v, into a closed pipe: %+v", args, got)
 		}
 	}
 }

@@ -139,3 +139,17 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 	c.worker("w2")
 	c.want(c.ask("retry", other), 1, "", "/overflow-", "in the store is damaged", "submit the job again")
 }
+
+// The job and its plan are each larger than gRPC reads at once.
+func TestALargeJobAndItsPlanArriveInPieces(t *testing.T) {
+	job := "source: {records: [a, b]}\nstages:\n"
+	for range 8 {
+		job += "- command: cat\n  command_options:\n    env:\n"
+		for i := range 6 {
+			job += fmt.Sprintf("      V%d: %s\n", i, strings.Repeat("x", 100<<10))
+		}
+	}
+	c := newWorld(t, map[string]string{"job.yaml": job}).cluster()
+	c.worker("w1")
+	c.want(c.ask("submit", "-q", "--wait", "job.yaml"), 0, "a\nb\n")
+}

@@ -78,3 +78,19 @@ func TestBudgetWaits(t *testing.T) {
 		}
 	})
 }
+
+func TestOneCallerCannotFillTheQueue(t *testing.T) {
+	b := NewBudget(1, "")
+	b.Try("mallory", 1)
+	for range maxWaiting {
+		if a, err := b.ask("mallory", 1); a == nil {
+			t.Fatalf("no place in the queue: %v", err)
+		}
+	}
+	if _, err := b.ask("mallory", 1); err == nil {
+		t.Error("the queue has no limit")
+	}
+	if a, err := b.ask("anna", 1); a == nil {
+		t.Errorf("another caller has no place in the queue: %v", err)
+	}
+}

@@ -16,13 +16,13 @@ import (
 )
 
 // gRPC tells the size of a request only after it has read it. So a call reads only while it has a
-// permit, which stands for the largest request. Each caller has a limited number of permits.
+// permit, which stands for the largest request. Each caller has two accounts of permits: one for
+// calls with many requests, such as uploads, which may hold theirs for long, and one for the rest.
 const (
 	// permitBytes is the memory of a permit, and the most that gRPC reads of any request. gRPC
 	// refuses more in its own words, so this leaves room above maxRequest for a better error.
 	permitBytes = 4 << 20
-	// minPermits is how many permits a caller always gets. A client such as grpcurl keeps one stream
-	// open while it makes a call.
+	// minPermits is how many permits an account always gets.
 	minPermits = 2
 	// maxUploadWait is how long a call with many requests waits for a permit. On a slow link, the
 	// caller's other uploads hold theirs for a long time.
@@ -46,6 +46,7 @@ const largeAdvice = "send a large job with SubmitLargeJob, and other data in sev
 type reader struct {
 	*call
 	permits *Budget
+	account string          // in permits
 	wait    time.Duration   // for a permit
 	ctx     context.Context // the call's
 	handled context.Context // ends when the handler returns, which may be long after a cancellation
@@ -55,9 +56,14 @@ type reader struct {
 }
 
 // newReader returns the reader of an admitted call. Call done when its handler has returned.
-func (g *Gate) newReader(ctx context.Context, wait time.Duration) (_ *reader, done func()) {
-	handled, done := context.WithCancel(context.Background())
-	return &reader{call: ctx.Value(callKey{}).(*call), permits: g.permits, wait: wait, ctx: ctx, handled: handled}, done
+func (g *Gate) newReader(ctx context.Context, manyRequests bool) (r *reader, done func()) {
+	c := ctx.Value(callKey{}).(*call)
+	r = &reader{call: c, permits: g.permits, account: "calls of " + c.caller, wait: maxWait, ctx: ctx}
+	if manyRequests {
+		r.account, r.wait = "uploads of "+c.caller, maxUploadWait
+	}
+	r.handled, done = context.WithCancel(context.Background())
+	return r, done
 }
 
 // read decodes the call's next request into m. Receive is gRPC's function for that.
@@ -77,20 +83,20 @@ func (r *reader) read(receive func(any) error, m any) error {
 	return err
 }
 
-// takePermit waits for a permit. It returns a kept one first, so that a caller's uploads and its
-// other calls take turns.
+// takePermit waits for a permit. It returns a kept one first, so that a caller's uploads take
+// turns.
 func (r *reader) takePermit() error {
 	if r.keep != nil && r.keep() {
 		r.givePermit()
 	}
 	r.keep = nil
-	if err := r.permits.wait(r.ctx, r.caller, 1, r.wait); err != nil {
+	if err := r.permits.wait(r.ctx, r.account, 1, r.wait); err != nil {
 		return api.AsError(err)
 	}
 	return nil
 }
 
-func (r *reader) givePermit() { r.permits.Give(r.caller, 1) }
+func (r *reader) givePermit() { r.permits.Give(r.account, 1) }
 
 // receiveInto receives a request, checks it, and decodes it. It returns the memory that m takes.
 func receiveInto(receive func(any) error, m any) (int64, error) {

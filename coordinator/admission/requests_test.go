@@ -166,6 +166,24 @@ func TestPermitsLimitEachCaller(t *testing.T) {
 	}
 }
 
+// Without TLS, the workers on a host are the same caller as its clients.
+func TestStalledUploadsDoNotBlockTheCallersOtherCalls(t *testing.T) {
+	inGuarded(t, 16<<20, func(t *testing.T, g *guarded) {
+		conn := g.dial(1)
+		for range 2 * minPermits {
+			if _, err := pb.NewJobServiceClient(conn).SubmitLargeJob(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if n := taken(g.gate.permits); n != minPermits {
+			t.Errorf("the uploads hold %d permits, want %d", n, minPermits)
+		}
+		if _, err := api.NewClient(conn).Submit(t.Context(), &pb.JobSpec{}, ""); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 // The memory of a submission is released if its pieces don't arrive, or not as announced.
 func TestMissingPiecesEndTheSubmission(t *testing.T) {
 	const size = 4 << 20

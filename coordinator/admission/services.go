@@ -51,7 +51,7 @@ func fullName(desc *grpc.ServiceDesc, method string) string {
 func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler {
 	return func(server any, ctx context.Context, receive func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 		var request any
-		in, done := g.newReader(ctx, maxWait)
+		in, done := g.newReader(ctx, false)
 		defer done()
 		out := &outbound{gate: g, caller: in.caller}
 		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return in.read(receive, m) }, next)
@@ -83,13 +83,9 @@ func holdIfFull(ctx context.Context, err error) {
 
 // stream adds permits and the audit log to a streaming method.
 func (g *Gate) stream(name string, desc grpc.StreamDesc) grpc.StreamHandler {
-	wait := maxWait
-	if desc.ClientStreams {
-		wait = maxUploadWait
-	}
 	return func(server any, stream grpc.ServerStream) error {
 		ctx := stream.Context()
-		in, done := g.newReader(ctx, wait)
+		in, done := g.newReader(ctx, desc.ClientStreams)
 		defer done()
 		guarded := &guardedStream{stream, in}
 		if !changing[name] {

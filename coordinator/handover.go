@@ -104,7 +104,7 @@ func (c *Coordinator) awaitFollower(ctx context.Context, address string, leader 
 	why := errors.New("does not answer")
 	for {
 		switch peer, err := pb.NewFleetServiceClient(conn).DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{}); {
-		case err != nil && ctx.Err() == nil:
+		case err != nil && ctx.Err() == nil && api.CodeOf(err) != api.Timeout: // gRPC may see the deadline before ctx does
 			return fmt.Errorf("does not answer (%w)", api.AsError(err))
 		case err != nil:
 			return why

@@ -93,7 +93,7 @@ func TestStreamsWriteWhatWasAskedFor(t *testing.T) {
 }
 
 // A program that writes nothing has no columns, so the result has no header.
-func TestNothingHasNoHeader(t *testing.T) {
+func TestAnEmptyOutputHasNoHeader(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, books)
 	nothing := func(format string) outcome {
@@ -109,7 +109,7 @@ func TestNothingHasNoHeader(t *testing.T) {
 }
 
 // Each batch has a result, even if the query filters out all of its rows.
-func TestBatchesThatNothingIsLeftOf(t *testing.T) {
+func TestBatchesWithoutResultRows(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"year=2025/a.csv": "x\n1\n", "year=2026/b.csv": "x\n1\n2\n"})
 	w.want(w.run("", "run", "-q", "--batch-files", "1", "--sql", "SELECT count(*) AS n FROM batch WHERE year = 2026", "year=*"), 0, "n\n0\n2\n")
@@ -129,7 +129,7 @@ func TestBadRecordsEverywhere(t *testing.T) {
 }
 
 // Values after the sample that determined the types are neither rounded nor lost.
-func TestTypesThatTheFirstRecordsDontShow(t *testing.T) {
+func TestValuesAfterTheSample(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{
 		"late.csv":  "k,v\n" + strings.Repeat("a,1\n", 600_000) + "b,9.99\n",
@@ -177,7 +177,7 @@ func TestTablesAreNotOverwritten(t *testing.T) {
 		1, "", "last.csv, which is input")
 }
 
-func TestSQLThatIsNotBuilt(t *testing.T) {
+func TestABuildWithoutSQL(t *testing.T) {
 	if duckdb.Built {
 		t.Skip("this build has SQL")
 	}
@@ -332,7 +332,7 @@ func TestOutputNamedAfterInput(t *testing.T) {
 }
 
 // The extension in --output-name sets the format, even if a compression's extension follows it.
-func TestOutputIsWrittenAsItIsNamed(t *testing.T) {
+func TestOutputNamesSetTheFormat(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "x\n1\n"})
 	w.want(w.run("", "run", "--sql", "FROM batch", "--output", "out", "--output-name", "{stem}.json.gz", "a.csv"), 0, "")

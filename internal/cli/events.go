@@ -27,7 +27,7 @@ type eventLog struct {
 	mu      sync.Mutex
 	file    *flagFile   // nil until it is open, and after the end
 	summary *pb.Summary // for the end event: the runner's summary, or until then the last progress
-	err     error       // the first write error; later events are dropped
+	err     error       // the first write error; later events are dropped, except for the end
 }
 
 var eventsRule = earlierOutput("events", func(e *pb.Event) bool { return e.GetTime() != nil && e.GetKind() != nil })
@@ -86,12 +86,10 @@ func (l *eventLog) end(err error) error {
 	if l.file == nil {
 		return nil
 	}
-	if l.err == nil {
-		l.err = view.WriteJSONLine(l.file, &pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_End{End: withError(l.summary, err)}})
-	}
 	file := l.file
 	l.file = nil
-	return cmp.Or(l.err, file.Close())
+	end := &pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_End{End: withError(l.summary, err)}}
+	return cmp.Or(l.err, view.WriteJSONLine(file, end), file.Close())
 }
 
 // exitTimeout is how long a blocked reader of the events can delay the exit on a second signal.

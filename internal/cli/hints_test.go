@@ -63,7 +63,7 @@ func TestSkippedLinesAreReported(t *testing.T) {
 }
 
 // A value after the sample that could be misread is an error, which names the flag that helps.
-func TestLaterDoubtsAreErrors(t *testing.T) {
+func TestAmbiguousValuesAfterTheSampleAreErrors(t *testing.T) {
 	needSQL(t)
 	many := "a,b\n# checked\n" + strings.Repeat("x,1\n", 700_000)
 	w := newWorld(t, map[string]string{"hash.csv": many + "#f00,2\n", "plus.csv": many + "y,+43\n"})

@@ -44,7 +44,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 		f.fromFile, args = true, args[1:]
 	}
 	if len(args) > 0 {
-		s := EnsureSource(spec) // the job file's format options stay
+		s := ensureSource(spec) // the job file's format options stay
 		s.Files, s.Stdin, s.Records, s.Range = args, false, nil, nil
 	}
 	f.apply(spec)

@@ -32,7 +32,7 @@ var Processors = []string{"sql", "command", "python", "function", "mapper", "red
 // Processors come first, because other flags set options of their stages.
 func (f *Flags) apply(spec *pb.JobSpec) {
 	if f.anyGiven("batches", "batch-records", "batch-bytes") {
-		b := EnsureBatching(spec) // these three exclude each other, so a flag replaces the job file's choice
+		b := ensureBatching(spec) // these three exclude each other, so a flag replaces the job file's choice
 		b.Batches, b.Records, b.Bytes = 0, 0, 0
 	}
 	for _, flag := range f.all {
@@ -192,24 +192,24 @@ func stagesOf(spec *pb.JobSpec, is func(*pb.Stage) bool) []*pb.Stage {
 func isCommand(s *pb.Stage) bool { return s.GetCommand() != "" }
 func isPython(s *pb.Stage) bool  { return s.GetPython() != "" }
 
-// EnsureSource returns the job's source, and creates it if it is missing.
-func EnsureSource(spec *pb.JobSpec) *pb.Source {
+// ensureSource returns the job's source, and creates it if it is missing.
+func ensureSource(spec *pb.JobSpec) *pb.Source {
 	if spec.Source == nil {
 		spec.Source = &pb.Source{}
 	}
 	return spec.Source
 }
 
-// EnsureSink returns the job's sink, and creates it if it is missing.
-func EnsureSink(spec *pb.JobSpec) *pb.Sink {
+// ensureSink returns the job's sink, and creates it if it is missing.
+func ensureSink(spec *pb.JobSpec) *pb.Sink {
 	if spec.Sink == nil {
 		spec.Sink = &pb.Sink{}
 	}
 	return spec.Sink
 }
 
-// EnsureBatching returns the job's batching options, and creates them if they are missing.
-func EnsureBatching(spec *pb.JobSpec) *pb.Batching {
+// ensureBatching returns the job's batching options, and creates them if they are missing.
+func ensureBatching(spec *pb.JobSpec) *pb.Batching {
 	if spec.Batch == nil {
 		spec.Batch = &pb.Batching{}
 	}

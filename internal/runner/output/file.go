@@ -85,7 +85,7 @@ func (w *Writer) Saved() *pb.SavedOutput {
 	if w.file == nil || w.file.saved == nil {
 		return nil
 	}
-	return &pb.SavedOutput{Path: w.file.path, Bytes: w.file.saved.Size()}
+	return &pb.SavedOutput{Path: strings.ToValidUTF8(w.file.path, "\uFFFD"), Bytes: w.file.saved.Size()}
 }
 
 // Close removes the temporary file, if there is one.

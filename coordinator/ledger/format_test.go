@@ -25,6 +25,9 @@ func (h *harness) format(o ledger.Order) string {
 	case ledger.RefuseSession:
 		return fmt.Sprintf("refuse session %d of %s: %s", o.Session, o.Worker, o.Reason)
 	case ledger.Grant:
+		if h.logged != nil && o.After > h.durable {
+			return h.formatGrant(o) + ", once the log has caught up"
+		}
 		return h.formatGrant(o)
 	case ledger.Revoke:
 		if o.IfWaiting {

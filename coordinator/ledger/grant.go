@@ -165,15 +165,42 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 	if k.commits() || t.runsOnce() { // neither can be undone
 		g.After = k.basis // its effects are visible outside
 	}
-	if at := k.durable.HandedOut; t.kind == plan.KindProcess && t.to+k.durable.Step()/2 > at && at < k.durable.Width {
-		r := t.rangeOf()
-		r.To = min(max(t.to, at)+k.durable.Step(), k.durable.Width)
-		l.record(&facts.HandedOut{Range: r.Proto()})
-		if t.to > at {
-			g.After = l.state.Facts
-		}
+	if t.kind == plan.KindProcess {
+		l.handOut(t)
+		g.After = max(g.After, k.handedOutBy(t.to))
 	}
 	l.order(g)
+}
+
+// handOut logs that leases may reach further, half a step before a batch needs that. So the fact is
+// usually durable in time, and no grant waits for it.
+func (l *Ledger) handOut(t *task) {
+	k := t.work
+	at, step := k.durable.HandedOut, k.durable.Step()
+	if t.to+step/2 <= at || at >= k.durable.Width {
+		return
+	}
+	r := t.rangeOf()
+	r.To = min(max(t.to, at)+step, k.durable.Width)
+	l.record(&facts.HandedOut{Range: r.Proto()})
+	k.handOuts = append(k.handOuts, handOut{beyond: at, facts: l.state.Facts})
+}
+
+// handOut is a HandedOut fact of this leader.
+type handOut struct {
+	beyond plan.Position // the fact covers the positions from here
+	facts  uint64        // the number of facts, with this one
+}
+
+// handedOutBy returns how many facts must be durable before a lease may reach up to a position.
+// Otherwise the next leader would not wait for that lease, and would grant its range again.
+func (k *work) handedOutBy(to plan.Position) uint64 {
+	for _, h := range slices.Backward(k.handOuts) {
+		if to > h.beyond {
+			return h.facts
+		}
+	}
+	return 0
 }
 
 // lone reports whether the batch covers its whole stage.

@@ -64,6 +64,7 @@ type work struct {
 	withheld      plan.Position
 	excluded      exclusions          // workers that can't run the stage
 	basis         uint64              // the number of facts that its leases depend on
+	handOuts      []handOut           // ascending; a stage has about 16
 	packing       map[plan.Range]bool // the starts of piles that are being packed
 	unpacked      bool                // its inputs are too large for a lease until they are packed
 	tooManyInputs bool                // it reads more than MaxOutputs

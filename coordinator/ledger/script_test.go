@@ -33,6 +33,7 @@ type harness struct {
 	l       *ledger.Ledger
 	replica *state.State // reads the log
 	logged  []byte       // the log's state at a stall, or nil
+	durable uint64       // the number of facts in logged
 	term    plan.Term
 	at      plan.Time
 	seed    uint64
@@ -142,7 +143,7 @@ func (h *harness) run(line string) []string {
 	case "wakes":
 		h.wakes = true
 	case "stall": // the next restart loses all facts from here on
-		h.logged = h.replica.Snapshot()
+		h.logged, h.durable = h.replica.Snapshot(), h.replica.Facts
 	case "restart": // a failover: a new leader starts from the log
 		if h.logged != nil {
 			if h.replica, err = state.Restore(h.logged); err != nil {

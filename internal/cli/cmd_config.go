@@ -159,7 +159,9 @@ func (a *app) printAllSettings(all []configured) error {
 }
 
 func (a *app) printSettings(list []settingJSON, err error) error {
-	a.warnUnknownVariables()
+	for _, warning := range a.unknownVariables() {
+		fmt.Fprintf(a.stderr, "millrace: %s\n", warning)
+	}
 	switch {
 	case err != nil:
 		return err
@@ -198,8 +200,8 @@ var notSettings = []string{
 	"CONFIG", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
 }
 
-// warnUnknownVariables warns about MILLRACE_ variables that Millrace does not use.
-func (a *app) warnUnknownVariables() {
+// unknownVariables returns a warning for each MILLRACE_ variable that Millrace does not use.
+func (a *app) unknownVariables() (warnings []string) {
 	var known []string
 	for _, cmd := range a.scratchCommands() {
 		for _, flag := range settings.Of(cmd) {
@@ -212,7 +214,8 @@ func (a *app) warnUnknownVariables() {
 	for _, variable := range os.Environ() {
 		name, _, _ := strings.Cut(variable, "=")
 		if strings.HasPrefix(name, settings.Prefix) && !slices.Contains(known, name) {
-			fmt.Fprintf(a.stderr, "millrace: %s is not a setting: %s\n", name, api.DidYouMean(name, known, "it has no effect"))
+			warnings = append(warnings, name+" is not a setting: "+api.DidYouMean(name, known, "it has no effect"))
 		}
 	}
+	return warnings
 }

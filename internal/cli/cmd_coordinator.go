@@ -214,12 +214,11 @@ func portAfter(address string) (string, error) {
 }
 
 func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
-	a.warnUnknownVariables()
+	logger, flush := a.processLogger()
+	defer flush()
 	if err := o.finish(); err != nil {
 		return err
 	}
-	logger, flush := a.processLogger()
-	defer flush()
 	o.config.Version, o.config.Logger, o.config.OpenStore = Version, logger, open.Store
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(o.config.Coordinator.MaxMemory)

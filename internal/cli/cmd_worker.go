@@ -146,12 +146,11 @@ func (a *app) workerConfig(c *server.Config) error {
 }
 
 func (a *app) runWorker(ctx context.Context, c *server.Config) error {
-	a.warnUnknownVariables()
+	logger, flush := a.processLogger()
+	defer flush()
 	if err := a.workerConfig(c); err != nil {
 		return err
 	}
-	logger, flush := a.processLogger()
-	defer flush()
 	c.Logger = logger
 	var err error
 	if c.Token, err = readToken(c.Token); err != nil {

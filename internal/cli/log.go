@@ -37,10 +37,15 @@ func defaultLevel(command string) slog.Level {
 func (a *app) logger(to io.Writer) *slog.Logger { return slog.New(a.logHandler(to)) }
 
 // processLogger returns the logger of a coordinator or a worker, which a blocked standard error
-// doesn't stop. The caller must flush it before the process exits.
+// doesn't stop. Its first lines warn about unknown variables. The caller must flush it before the
+// process exits.
 func (a *app) processLogger() (_ *slog.Logger, flush func()) {
 	queue := telemetry.NewLogQueue(a.stderr, a.logHandler)
-	return queue.Logger(), queue.Close
+	logger := queue.Logger()
+	for _, warning := range a.unknownVariables() {
+		logger.Warn(warning)
+	}
+	return logger, queue.Close
 }
 
 func (a *app) logHandler(to io.Writer) slog.Handler {

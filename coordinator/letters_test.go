@@ -3,6 +3,7 @@ package coordinator
 import (
 	"bytes"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -21,15 +22,15 @@ func (f *fakeWorker) setAside(l *pb.Lease, n int, records ...string) {
 	f.Helper()
 	o := outcome(l, "")
 	o.Class, o.Counters.RecordsSkipped = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, int64(len(records))
-	var frames []byte
+	var letters [][]byte
 	for i, record := range records {
 		b, err := proto.Marshal(&pb.DeadLetter{File: "a.csv", Offset: int64(n + i), Content: &pb.DeadLetter_Record{Record: record}, Failure: &pb.Failure{Message: "bad"}})
 		f.must(err)
-		frames = output.Append(frames, b)
+		letters = append(letters, b)
 	}
-	frames = output.Append(frames)
-	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Records: int64(len(records)), Count: 1, Bytes: int64(len(frames)), Data: frames}
-	if len(frames) > 64<<10 {
+	frames, size := f.compressed(letters...), len(slices.Concat(letters...))
+	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Records: int64(len(records)), Count: 1, Bytes: int64(size), Data: frames}
+	if size > 64<<10 {
 		name := output.Name(output.Letters(l.GetRange()), l.GetFence())
 		f.must(f.store.Create(f.ctx, name, bytes.NewReader(frames)))
 		o.Letters.Object, o.Letters.ObjectBytes, o.Letters.Data = name, int64(len(frames)), nil

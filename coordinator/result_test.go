@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -18,7 +19,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/storetest"
 )
 
 // result is the data and the error of one read.
@@ -238,6 +241,10 @@ func TestADamagedResultIsAnError(t *testing.T) {
 		"doubled": func(w *world, name string, b []byte) {
 			w.must(w.store.Create(w.ctx, name, bytes.NewReader(append(b, b...))))
 		},
+		"a changed byte": func(w *world, name string, b []byte) {
+			b[output.HeaderBytes] ^= 1
+			w.must(w.store.Create(w.ctx, name, bytes.NewReader(b)))
+		},
 		"other data": func(w *world, name string, _ []byte) {
 			w.must(w.store.Create(w.ctx, name, strings.NewReader("something")))
 		},
@@ -361,6 +368,51 @@ func (w *world) flightGet(id string) (frames []string, err error) {
 		}
 		frames = append(frames, string(m))
 	}
+}
+
+// compressed returns an output of compressed frames.
+func (w *world) compressed(frames ...[]byte) []byte {
+	to := output.Writer{Compress: true}
+	for _, frame := range append(frames, nil) {
+		w.must(to.Frame(frame))
+	}
+	return to.Buffered()
+}
+
+// Clients get plain data from a compressed output, and none from a damaged frame.
+func TestClientsGetVerifiedPlainData(t *testing.T) {
+	s := storetest.NewDamaged(store.NewMemory())
+	inWorld(t, Config{Store: s}, func(w *world) {
+		f := w.attach("w1", 1)
+		job, err := w.client.Submit(w.ctx, spec(), "")
+		w.must(err)
+		p := planOf(1)
+		p.Stages[0].Output, p.ResultFormat = pb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
+		f.credit(2)
+		f.plan(p)
+		body := strings.Repeat("12345678", 20_000)
+		schema, batch := flightData("schema", ""), flightData("batch", body)
+		data, o := w.compressed(schema, batch), outcome(f.grant(), "x")
+		name := output.Name(o.GetRange(), o.GetFence())
+		w.must(s.Create(w.ctx, name, bytes.NewReader(data)))
+		o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_ARROW, Count: 1, Object: name, ObjectBytes: int64(len(data))}
+		f.report(o)
+		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
+
+		lastPiece := int64(len(data) - output.HeaderBytes - 1)
+		s.Flip(name, lastPiece, 1)
+		if got := w.read(job.GetId()); got != ipc("schema", "")+ipc("batch", body)+ipcEnd {
+			t.Errorf("got another result, of %d bytes", len(got))
+		}
+		if got, err := w.flightGet(job.GetId()); err != nil || !slices.Equal(got, []string{string(schema), string(batch)}) {
+			t.Errorf("Flight returns %d other messages, %v", len(got), err)
+		}
+		s.Flip(name, lastPiece, storetest.Always)
+		if got, err := w.flightGet(job.GetId()); err == nil || !strings.Contains(err.Error(), name) || len(got) > 1 {
+			t.Errorf("Flight returns %d messages of a damaged output, %v", len(got), err)
+		}
+		w.wantFindings("a damaged output", name)
+	})
 }
 
 func TestResultsByArrowFlight(t *testing.T) {

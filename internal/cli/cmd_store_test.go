@@ -2,9 +2,11 @@ package cli
 
 import (
 	"encoding/json"
+	"errors"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -106,6 +108,24 @@ func TestUnreadableBackupIsRefused(t *testing.T) {
 		if after, _ := filepath.Glob(filepath.Join(backup, "log", "*")); !slices.Equal(before, after) {
 			t.Errorf("the log has %v, want %v", after, before)
 		}
+	}
+}
+
+// The check creates nothing, so it works on a read-only backup.
+func TestStoreCheckOnlyReads(t *testing.T) {
+	w := place(t, nil)
+	backup := t.TempDir()
+	w.want(w.run("", "store", "check", backup), 1, "", "no coordinator has ever used")
+	if left, err := os.ReadDir(backup); len(left) > 0 || err != nil {
+		t.Errorf("the check has created %v, %v", left, err)
+	}
+	writeLog(t, backup, state.Encode(&facts.BanSet{Name: "eve", Banned: true}))
+	if err := errors.Join(os.Remove(filepath.Join(backup, ".aside")), os.Chmod(backup, 0o500)); err != nil {
+		t.Fatal(err)
+	}
+	defer os.Chmod(backup, 0o700)
+	if got := w.run("", "store", "check", backup); got.status != 0 || !strings.Contains(got.stdout, "no problems found") {
+		t.Errorf("%+v", got)
 	}
 }
 

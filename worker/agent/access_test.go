@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/store"
@@ -142,5 +143,23 @@ func TestAStoreInADataFolder(t *testing.T) {
 		if told := strings.Contains(log.String(), "is in a data folder"); told != want {
 			t.Errorf("jobs read %s, and the store is in %s: %s", folder, here, &log)
 		}
+	}
+}
+
+func TestOutputsAreCompressedOnlyForANetwork(t *testing.T) {
+	for coordinator, want := range map[string]bool{"127.0.0.1:1": false, "localhost:1": false, "192.0.2.1:1": true} {
+		b, h := start(t)
+		hear(t, b, attach)
+		elsewhere := api.Errorf(api.NotLeader, "another coordinator leads")
+		elsewhere.Leader = coordinator
+		b.ends <- elsewhere
+		hear(t, b, attach)
+		b.says <- answer()
+		b.says <- work(1, "head", "-c", "500000", "/dev/zero")
+		o := hear(t, b, outcome).GetOutput()
+		if compressed := o.GetObjectBytes() < o.GetBytes(); compressed != want || o.GetBytes() < 500_000 {
+			t.Errorf("through %s, the output is %v", coordinator, o)
+		}
+		h.stop()
 	}
 }

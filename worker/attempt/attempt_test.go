@@ -26,6 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/storetest"
 )
 
 // attemptFunc is a step that sees its attempt.
@@ -440,5 +441,30 @@ func TestBadRecordsAreSkippedUpToTheLimit(t *testing.T) {
 			t.Errorf("counted %v", o.GetCounters())
 		}
 		b.empty()
+	}
+}
+
+// A damaged input fails the job at once, whatever a step makes of the read error. Any other class
+// would cost retries, count against the worker, or set records aside.
+func TestDamagedInputIsFatal(t *testing.T) {
+	b := newBench(t)
+	damaged := storetest.NewDamaged(b.Store)
+	b.Store = damaged
+	large := b.done(b.run(job(program("seq", "100000"))))
+	damaged.Flip(large.GetObject(), large.GetObjectBytes()/2, storetest.Always)
+	b.steps["skips"] = attemptFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) error {
+		text, err := in.Parts[0].Open(ctx)
+		if err != nil {
+			return err
+		}
+		defer text.Close()
+		_, err = io.ReadAll(text)
+		return a.Skip(&processor.BadRecord{Reason: fmt.Sprint(err)})
+	})
+	for _, step := range []*pb.Step{program("cat"), function("skips")} {
+		o := b.run(job(step), reads(pb.LeaseKind_LEASE_KIND_PROCESS, large), func(l *pb.Lease) { l.MaySkip = 5 })
+		if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL || o.GetLetters() != nil || !strings.Contains(o.GetFailure().GetMessage(), large.GetObject()) {
+			t.Errorf("%v: the outcome is %v", step, o)
+		}
 	}
 }

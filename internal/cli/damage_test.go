@@ -1,0 +1,166 @@
+package cli
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// storedKind is a kind of object in the store.
+type storedKind struct {
+	name    string
+	pattern string                               // matches the names of all objects of this kind
+	sample  string                               // a glob; the test damages its last match
+	read    func(w *world, store string) outcome // runs commands whose answer depends on the sample
+}
+
+// fillStore runs jobs that leave every kind of object in a store, and returns the kinds. Some jobs
+// fail until the file "mended" exists, so that a retry reads their objects.
+func fillStore(w *world, store string) []storedKind {
+	const gated = "test -e mended && cat"
+	c := w.cluster("--store", store)
+	worker := c.worker("w1")
+	submit := func(status int, args ...string) string {
+		id := c.submit(append([]string{"--retries", "0", "--shell"}, args...)...)
+		if got := c.ask("watch", "-q", id); got.status != status {
+			w.Fatalf("%v: %+v", args, got)
+		}
+		return id
+	}
+	packed := submit(0, "--batch-files", "40", "--command", "cat; seq 10000", "in") // 1 MiB of log makes a snapshot
+	plain := submit(0, "--command", "echo hello >&2; cat", "big.txt")
+	bad := submit(1, "--max-bad", "1", "--command", "false", "long.txt")
+	exchanged := submit(1, "--partitions", "2", "--reducer", gated, "big.txt")
+	uploaded := submit(1, "--upload", "--command", gated, "big.txt")
+	listed := submit(1, "--batch-files", "2000", "--command", gated, "in")
+	large := submit(1, "--command", gated+" # "+strings.Repeat("x", 70<<10), "long.txt")
+	for _, p := range []*process{worker, c.coordinator} {
+		p.signal(syscall.SIGTERM)
+		p.wait()
+	}
+	run := func(w *world, store string) outcome {
+		return w.run("", "run", "-q", "--store", store, "--key", "k", "--retries", "0", "--shell", "--command", gated, "big.txt")
+	}
+	w.want(run(w, store), 1, "")
+	w.write("mended", "")
+
+	ask := func(args ...string) func(*world, string) outcome {
+		return func(w *world, store string) outcome { return w.cluster("--store", store).ask(args...) }
+	}
+	retry := func(id string) func(*world, string) outcome {
+		return func(w *world, store string) outcome {
+			c := w.cluster("--store", store)
+			c.worker("w2")
+			if got := c.ask("retry", "-q", id); got.status != 0 {
+				return got
+			}
+			return c.ask("result", "-q", id)
+		}
+	}
+	const fence = `[0-9a-f]+-\d+-\d+`
+	return []storedKind{
+		{"log entry", `log/\d+`, "log/0*", ask("result", "-q", plain)},
+		{"snapshot", `log/snapshot-.*`, "log/snapshot-*", ask("result", "-q", packed)},
+		{"probe", `probe/.*`, "probe/*/*", ask("result", "-q", plain)},
+		{"pack", `jobs/\d+/stage-\d+/` + fence + `-pack-.*`, "jobs/1/stage-*/*-pack-*", ask("result", "-q", packed)},
+		{"result", `jobs/\d+/stage-\d+/` + fence, "jobs/2/stage-*/*", ask("result", "-q", plain)},
+		{"program log", `jobs/\d+/log/.*`, "jobs/2/log/*", ask("logs", plain)},
+		{"dead letters", `jobs/\d+/stage-1000/` + fence, "jobs/3/stage-1000/*", ask("dead", "export", bad)},
+		{"exchange", `jobs/\d+/stage-\d+/` + fence, "jobs/4/stage-*/*", retry(exchanged)},
+		{"upload", `jobs/\d+/upload/\d+`, "jobs/5/upload/*", retry(uploaded)},
+		{"file list", `jobs/\d+/files/` + fence, "jobs/6/files/*", retry(listed)},
+		{"overflow", `jobs/\d+/(stage-\d+/)?overflow-[0-9a-f]+`, "jobs/7/overflow-*", retry(large)},
+		{"record of a run", `runs/[^/]+`, "runs/*.*", run},
+		{"log entry of a run", `runs/[^/]+/log/\d+`, "runs/*/log/0*", run},
+	}
+}
+
+// wantKnownKinds fails the test if an object is of none of the kinds.
+func (w *world) wantKnownKinds(store string, kinds []storedKind) {
+	err := fs.WalkDir(os.DirFS(store), ".", func(name string, entry fs.DirEntry, err error) error {
+		matches := func(k storedKind) bool { return regexp.MustCompile("^(" + k.pattern + ")$").MatchString(name) }
+		if err == nil && !entry.IsDir() && !slices.ContainsFunc(kinds, matches) {
+			w.Errorf("%s is a new kind of object: give it a checksum, and add it to fillStore", name)
+		}
+		return err
+	})
+	if err != nil {
+		w.Fatal(err)
+	}
+}
+
+// copyStore returns a copy of a store.
+func (w *world) copyStore(store string) string {
+	copied := filepath.Join(w.TempDir(), "store")
+	if err := os.CopyFS(copied, os.DirFS(store)); err != nil {
+		w.Fatal(err)
+	}
+	return copied
+}
+
+// One changed byte gives the right answer or an error that names its object, and store check names
+// the object too.
+func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	all := ofManyFiles(t)
+	all.write("big.txt", numbers(30_000))
+	all.write("long.txt", strings.Repeat("x", 100_000)+"\n")
+	intact := filepath.Join(t.TempDir(), "store")
+	kinds := fillStore(all, intact)
+	all.wantKnownKinds(intact, kinds)
+	if got := all.run("", "store", "check", intact); got.status != 0 {
+		t.Fatalf("the intact store: %+v", got)
+	}
+	for _, kind := range kinds {
+		t.Run(kind.name, func(t *testing.T) {
+			t.Parallel()
+			samples, _ := fs.Glob(os.DirFS(intact), kind.sample)
+			if len(samples) == 0 {
+				t.Fatalf("the store has no %s", kind.sample)
+			}
+			object := samples[len(samples)-1]
+			content, err := os.ReadFile(filepath.Join(intact, object))
+			w := &world{t, all.dir, all.temp}
+			want := kind.read(w, w.copyStore(intact))
+			if err != nil || want.status != 0 || want.stdout == "" {
+				t.Fatalf("the intact store: status %d, %s %v", want.status, want.stderr, err)
+			}
+			for _, at := range []int{3, len(content) / 2, len(content) - 1} {
+				t.Run(fmt.Sprint("byte ", at), func(t *testing.T) {
+					w := &world{t, all.dir, all.temp}
+					store, changed := w.copyStore(intact), slices.Clone(content)
+					changed[at] ^= 1
+					if err := os.WriteFile(filepath.Join(store, object), changed, 0o600); err != nil {
+						t.Fatal(err)
+					}
+					if got := w.run("", "store", "check", store); got.status != 1 || !strings.Contains(got.stdout, object+": ") {
+						t.Errorf("store check doesn't name %s: %+v", object, got)
+					}
+					w.wantRightOrRefused(kind.read(w, store), want.stdout, object)
+				})
+			}
+		})
+	}
+}
+
+// wantRightOrRefused accepts the right answer, or a part of it with an error that names the object.
+func (w *world) wantRightOrRefused(got outcome, want, object string) {
+	w.Logf("status %d: %s", got.status, got.stderr)
+	folder, name := filepath.Split(object)
+	named := strings.Contains(got.stderr, filepath.Base(folder)+"/"+name) // a run's store is a folder of the store
+	switch {
+	case got.status == 0 && got.stdout != want, !strings.HasPrefix(want, got.stdout):
+		w.Errorf("got another answer, of %d bytes in place of %d", len(got.stdout), len(want))
+	case got.status != 0 && !named:
+		w.Errorf("the error doesn't name %s", object)
+	}
+}

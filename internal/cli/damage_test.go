@@ -26,8 +26,9 @@ type storedKind struct {
 // fail until the file "mended" exists, so that a retry reads their objects.
 func fillStore(w *world, store string) []storedKind {
 	const gated = "test -e mended && cat"
+	const halfGated = "if test -e mended; then cat; else ! grep -q n1050; fi" // the first batch of "in" succeeds
 	c := w.cluster("--store", store)
-	worker := c.worker("w1")
+	worker := c.worker("w1", "--slots", "1")
 	submit := func(status int, args ...string) string {
 		id := c.submit(append([]string{"--retries", "0", "--shell"}, args...)...)
 		if got := c.ask("watch", "-q", id); got.status != status {
@@ -37,19 +38,22 @@ func fillStore(w *world, store string) []storedKind {
 	}
 	packed := submit(0, "--batch-files", "40", "--command", "cat; seq 10000", "in") // 1 MiB of log makes a snapshot
 	plain := submit(0, "--command", "echo hello >&2; cat", "big.txt")
-	bad := submit(1, "--max-bad", "1", "--command", "false", "long.txt")
+	bad := submit(1, "--max-bad", "1", "--command", "! grep -q x", "long.txt")
 	exchanged := submit(1, "--partitions", "2", "--reducer", gated, "big.txt")
 	uploaded := submit(1, "--upload", "--command", gated, "big.txt")
-	listed := submit(1, "--batch-files", "2000", "--command", gated, "in")
+	listed := submit(1, "--batch-files", "600", "--command", halfGated, "in")
 	large := submit(1, "--command", gated+" # "+strings.Repeat("x", 70<<10), "long.txt")
 	for _, p := range []*process{worker, c.coordinator} {
 		p.signal(syscall.SIGTERM)
 		p.wait()
 	}
 	run := func(w *world, store string) outcome {
-		return w.run("", "run", "-q", "--store", store, "--key", "k", "--retries", "0", "--shell", "--command", gated, "big.txt")
+		got := w.run("", "run", "-q", "--store", store, "--key", "k", "--slots", "1", "--retries", "0", "--batch-files", "600", "--shell", "--command", halfGated, "-o", store+".txt", "in")
+		result, _ := os.ReadFile(store + ".txt")
+		got.stdout = string(result)
+		return got
 	}
-	w.want(run(w, store), 1, "")
+	w.want(run(w, store), 1, "", "exited with status 1")
 	w.write("mended", "")
 
 	ask := func(args ...string) func(*world, string) outcome {
@@ -67,7 +71,7 @@ func fillStore(w *world, store string) []storedKind {
 	}
 	const fence = `[0-9a-f]+-\d+-\d+`
 	return []storedKind{
-		{"log entry", `log/\d+`, "log/0*", ask("result", "-q", plain)},
+		{"log entry", `log/[0-9a-f]+`, "log/0*", ask("result", "-q", plain)},
 		{"snapshot", `log/snapshot-.*`, "log/snapshot-*", ask("result", "-q", packed)},
 		{"probe", `probe/.*`, "probe/*/*", ask("result", "-q", plain)},
 		{"pack", `jobs/\d+/stage-\d+/` + fence + `-pack-.*`, "jobs/1/stage-*/*-pack-*", ask("result", "-q", packed)},
@@ -79,7 +83,7 @@ func fillStore(w *world, store string) []storedKind {
 		{"file list", `jobs/\d+/files/` + fence, "jobs/6/files/*", retry(listed)},
 		{"overflow", `jobs/\d+/(stage-\d+/)?overflow-[0-9a-f]+`, "jobs/7/overflow-*", retry(large)},
 		{"record of a run", `runs/[^/]+`, "runs/*.*", run},
-		{"log entry of a run", `runs/[^/]+/log/\d+`, "runs/*/log/0*", run},
+		{"log entry of a run", `runs/[^/]+/log/[0-9a-f]+`, "runs/*/log/0*", run},
 	}
 }
 
@@ -113,7 +117,7 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 	needSQL(t)
 	all := ofManyFiles(t)
 	all.write("big.txt", numbers(30_000))
-	all.write("long.txt", strings.Repeat("x", 100_000)+"\n")
+	all.write("long.txt", numbers(3)+strings.Repeat("x", 100_000)+"\n")
 	intact := filepath.Join(t.TempDir(), "store")
 	kinds := fillStore(all, intact)
 	all.wantKnownKinds(intact, kinds)
@@ -134,6 +138,7 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 			if err != nil || want.status != 0 || want.stdout == "" {
 				t.Fatalf("the intact store: status %d, %s %v", want.status, want.stderr, err)
 			}
+			refused := false
 			for _, at := range []int{3, len(content) / 2, len(content) - 1} {
 				t.Run(fmt.Sprint("byte ", at), func(t *testing.T) {
 					w := &world{t, all.dir, all.temp}
@@ -145,8 +150,13 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 					if got := w.run("", "store", "check", store); got.status != 1 || !strings.Contains(got.stdout, object+": ") {
 						t.Errorf("store check doesn't name %s: %+v", object, got)
 					}
-					w.wantRightOrRefused(kind.read(w, store), want.stdout, object)
+					got := kind.read(w, store)
+					w.wantRightOrRefused(got, want.stdout, object)
+					refused = refused || got.status != 0
 				})
+			}
+			if redundant := kind.name == "probe" || kind.name == "snapshot"; !refused && !redundant {
+				t.Errorf("no command has read %s", object)
 			}
 		})
 	}
@@ -154,13 +164,12 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 
 // wantRightOrRefused accepts the right answer, or a part of it with an error that names the object.
 func (w *world) wantRightOrRefused(got outcome, want, object string) {
-	w.Logf("status %d: %s", got.status, got.stderr)
 	folder, name := filepath.Split(object)
 	named := strings.Contains(got.stderr, filepath.Base(folder)+"/"+name) // a run's store is a folder of the store
 	switch {
 	case got.status == 0 && got.stdout != want, !strings.HasPrefix(want, got.stdout):
 		w.Errorf("got another answer, of %d bytes in place of %d", len(got.stdout), len(want))
 	case got.status != 0 && !named:
-		w.Errorf("the error doesn't name %s", object)
+		w.Errorf("the error doesn't name %s: %s", object, got.stderr)
 	}
 }

@@ -7,14 +7,16 @@ import (
 	"io"
 	"iter"
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc/peer"
+
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/remote"
 )
@@ -24,7 +26,7 @@ import (
 type access struct {
 	direct  atomic.Pointer[store.Store] // nil while calls go through the coordinator
 	remote  *remote.Client
-	distant atomic.Bool // the coordinator's address is not loopback
+	distant atomic.Bool // the coordinator is on another machine
 
 	// The agent's mutex guards these.
 	conn       Conn                   // for remote; separate from the session's, so that renewals never wait
@@ -39,7 +41,7 @@ func newAccess(temp string) *access {
 
 // connectStore connects to the store of a coordinator that has accepted the worker. All calls go through the
 // coordinator until findStore has found that coordinator's probe.
-func (a *Agent) connectStore(coordinator string, r *pb.Attached) {
+func (a *Agent) connectStore(coordinator string, distant bool, r *pb.Attached) {
 	if a.access == nil {
 		return
 	}
@@ -50,7 +52,7 @@ func (a *Agent) connectStore(coordinator string, r *pb.Attached) {
 	}
 	s := a.access
 	s.remote.Use(conn)
-	s.distant.Store(!identity.IsLocal(coordinator))
+	s.distant.Store(distant)
 	if s.conn != nil {
 		s.conn.Close() // calls in progress fail and are retried
 	}
@@ -66,6 +68,16 @@ func (a *Agent) connectStore(coordinator string, r *pb.Attached) {
 		search, s.stopSearch = context.WithCancel(a.ctx)
 		go a.findStore(search, r.GetStore(), s.probe, s.opened[r.GetStore()])
 	}
+}
+
+// onAnotherMachine reports whether a connection leaves this machine.
+func onAnotherMachine(p *peer.Peer) bool {
+	to, _ := p.Addr.(*net.TCPAddr)
+	from, _ := p.LocalAddr.(*net.TCPAddr)
+	if to == nil || from == nil {
+		return false
+	}
+	return !to.IP.IsLoopback() && !to.IP.Equal(from.IP)
 }
 
 // findStore tries once a minute to use the coordinator's store directly, until search ends. The

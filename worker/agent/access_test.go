@@ -6,12 +6,15 @@ import (
 	"errors"
 	"io"
 	"log/slog"
+	"net"
 	"os"
 	"strings"
 	"sync/atomic"
 	"testing"
 
-	"github.com/millrace/millrace/api"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/store"
@@ -146,13 +149,28 @@ func TestAStoreInADataFolder(t *testing.T) {
 	}
 }
 
-func TestOutputsAreCompressedOnlyForANetwork(t *testing.T) {
-	for coordinator, want := range map[string]bool{"127.0.0.1:1": false, "localhost:1": false, "192.0.2.1:1": true} {
-		b, h := start(t)
-		hear(t, b, attach)
-		elsewhere := api.Errorf(api.NotLeader, "another coordinator leads")
-		elsewhere.Leader = coordinator
-		b.ends <- elsewhere
+// addressed is a connection from 192.0.2.1 to another address.
+type addressed struct {
+	net.Conn
+	to string
+}
+
+func (addressed) LocalAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP("192.0.2.1")} }
+
+func (a addressed) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(a.to)} }
+
+func TestOutputsAreCompressedOnlyForAnotherMachine(t *testing.T) {
+	for coordinator, want := range map[string]bool{"127.0.0.1": false, "192.0.2.1": false, "192.0.2.2": true} {
+		b := newBoss(t)
+		_, h := start(t, func(config *agent.Config) {
+			config.Dial = func(string) (agent.Conn, error) {
+				return grpc.NewClient("passthrough:///boss", grpc.WithTransportCredentials(insecure.NewCredentials()),
+					grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+						conn, err := b.listener.DialContext(ctx)
+						return addressed{conn, coordinator}, err
+					}))
+			}
+		})
 		hear(t, b, attach)
 		b.says <- answer()
 		b.says <- work(1, "head", "-c", "500000", "/dev/zero")

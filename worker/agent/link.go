@@ -189,14 +189,14 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *pb.SessionResponse)
 // attached handles the coordinator's answer to an attach.
 func (a *Agent) attached(from grpc.ClientStream, r *pb.Attached) {
 	a.lost = lost{}
-	at := ""
+	at, distant := "", false
 	if p, ok := peer.FromContext(from.Context()); ok {
-		at = p.Addr.String()
+		at, distant = p.Addr.String(), onAnotherMachine(p)
 	}
 	a.log.Info("attached", "session", uint64(a.machine.Session()), "term", r.GetTerm(), "lease", r.GetLease().AsDuration(),
 		"heartbeat", r.GetHeartbeat().AsDuration(), "kept", len(r.GetKeep()), "dropped", len(r.GetDrop()),
 		"coordinator", at, "coordinator_version", r.GetVersion())
-	a.connectStore(at, r)
+	a.connectStore(at, distant, r)
 }
 
 // lost describes the end of the last session. An attach resets it.

@@ -185,7 +185,8 @@ func (o *owner) handleNews(n consensus.News) error {
 		o.stall(nil)
 	case consensus.Damaged:
 		o.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
-		o.stall(api.Errorf(api.Internal, "the coordinator's log is damaged: %v; check the store", n.Err))
+		o.stall(api.Errorf(api.Internal, "the coordinator's log is damaged: %v; run millrace store check, and restore a backup", n.Err))
+		o.c.config.Damaged(n.Err)
 	}
 	return nil
 }

@@ -83,14 +83,16 @@ func fillStore(w *world, store string) []storedKind {
 		{"file list", `jobs/\d+/files/` + fence, "jobs/6/files/*", retry(listed)},
 		{"overflow", `jobs/\d+/(stage-\d+/)?overflow-[0-9a-f]+`, "jobs/7/overflow-*", retry(large)},
 		{"record of a run", `runs/[^/]+`, "runs/*.*", run},
-		{"log entry of a run", `runs/[^/]+/log/[0-9a-f]+`, "runs/*/log/0*", run},
+		{"log entry of a run", `log/[0-9a-f]+`, "runs/*/log/0*", run},
 	}
 }
 
 // wantKnownKinds fails the test if an object is of none of the kinds.
 func (w *world) wantKnownKinds(store string, kinds []storedKind) {
 	err := fs.WalkDir(os.DirFS(store), ".", func(name string, entry fs.DirEntry, err error) error {
-		matches := func(k storedKind) bool { return regexp.MustCompile("^(" + k.pattern + ")$").MatchString(name) }
+		matches := func(k storedKind) bool { // a run's folder is a store of its own
+			return regexp.MustCompile("^(runs/[^/]+/)?(" + k.pattern + ")$").MatchString(name)
+		}
 		if err == nil && !entry.IsDir() && !slices.ContainsFunc(kinds, matches) {
 			w.Errorf("%s is a new kind of object: give it a checksum, and add it to fillStore", name)
 		}

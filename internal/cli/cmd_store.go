@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
-	framing "github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -107,7 +107,7 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 		}
 		switch run, _, inFolder := strings.Cut(strings.TrimPrefix(object.Name, store.RunsPrefix), "/"); {
 		case !inFolder:
-			err := framing.Verify(ctx, s, object.Name)
+			err := output.Verify(ctx, s, object.Name)
 			if d, ok := errors.AsType[*store.Damage](err); ok {
 				findings = append(findings, log.Finding{Object: d.Object, Problem: d.Problem})
 			} else if err != nil && !errors.Is(err, store.ErrMissing) {

@@ -148,7 +148,7 @@ func addScratchStore(config *Config) error {
 }
 
 // persist makes the coordinator keep its log in the store. The cluster stops if another process
-// takes that log over.
+// takes that log over, or if the log is damaged.
 func (c *Cluster) persist(config *coordinator.Config) {
 	config.Lasting, config.Address = true, "run-"+rand.Text()
 	config.Leads = func(term uint64, _ gossip.LogName) {
@@ -157,6 +157,9 @@ func (c *Cluster) persist(config *coordinator.Config) {
 		} else {
 			close(c.leads)
 		}
+	}
+	config.Damaged = func(err error) {
+		c.cancel(fmt.Errorf("the job's log in the store is damaged: %w; use another --store", err))
 	}
 }
 

@@ -42,5 +42,5 @@ type content struct{ io.Reader }
 
 // WriteTo copies in larger pieces than io.Copy does.
 func (c content) WriteTo(to io.Writer) (int64, error) {
-	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, 2*output.FlushBytes))
+	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, output.FlushBytes))
 }

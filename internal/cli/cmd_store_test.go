@@ -113,7 +113,7 @@ func TestUnreadableBackupIsRefused(t *testing.T) {
 
 // The check creates nothing, so it works on a read-only backup.
 func TestStoreCheckOnlyReads(t *testing.T) {
-	w := place(t, nil)
+	w := newWorld(t, nil)
 	backup := t.TempDir()
 	w.want(w.run("", "store", "check", backup), 1, "", "no coordinator has ever used")
 	if left, err := os.ReadDir(backup); len(left) > 0 || err != nil {

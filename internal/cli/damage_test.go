@@ -117,7 +117,7 @@ func (w *world) copyStore(store string) string {
 func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
-	all := ofManyFiles(t)
+	all := manyFilesWorld(t)
 	all.write("big.txt", numbers(30_000))
 	all.write("long.txt", numbers(3)+strings.Repeat("x", 100_000)+"\n")
 	intact := filepath.Join(t.TempDir(), "store")

@@ -77,3 +77,17 @@ func TestMissingBucketFails(t *testing.T) {
 		})
 	}
 }
+
+// Workers compress their outputs for a bucket, and not for a folder.
+func TestOnlyBucketsCrossANetwork(t *testing.T) {
+	folder, err := Store(t.Context(), t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer folder.Close()
+	for s, want := range map[store.Store]bool{folder: false, &bucket{}: true} {
+		if store.CrossesNetwork(s) != want || store.CrossesNetwork(store.Under(s, "a")) != want {
+			t.Errorf("%T: want %v", s, want)
+		}
+	}
+}

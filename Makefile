@@ -20,7 +20,7 @@ release: ## Build archives for Linux with checksums into dist/.
 test: ## Run the quick tests.
 	go test ./...
 
-long: ## Run all tests, with fleets, servers (scripts/servers) and large sizes.
+long: ## Run all tests, with clusters, servers (scripts/servers) and large sizes.
 	LONG_TESTS=1 go test -timeout 30m ./...
 
 # The tests of cmd/millrace only start programs that are built without the detector.

@@ -1,12 +1,3 @@
-// Package coordinator is the shell around the ledger. It brings events from gRPC calls and the
-// clock, and delivers orders to workers, clients and the store. It decides about queues, message
-// sizes and slow peers; package ledger decides about jobs, and package dispatch about what waits
-// for the log.
-//
-// One goroutine, the owner, runs the ledger. A handler decodes its request, sends the owner a
-// function (ask), and encodes the answer.
-//
-// This package is not part of the public API, and makes no compatibility promise.
 package coordinator
 
 import (

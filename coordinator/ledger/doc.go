@@ -8,7 +8,6 @@
 // from the workers.
 //
 // To follow a failing batch, read outcome, then fail and decide in failures.go, then bad.go.
-// docs/architecture.md says where each of the other rules is.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
@@ -38,4 +37,30 @@
 //
 // The phase is independent of the task's kind. A task that searches for a bad record goes through
 // the same phases with leases of kind halve, and then of kind set aside.
+//
+// # Where each rule is
+//
+//   - May this batch run on this worker? fit in fit.go.
+//   - Why is this job waiting? Explain in explain.go.
+//   - When does a lease start and end? grant in grant.go, adopt in workers.go, end in grant.go.
+//   - How large is the next batch? End in cut/late.go.
+//   - How many batches does an exchange get? batches in cut/partitions.go.
+//   - Which outputs does a batch read? inputs in reads.go.
+//   - When are a stage's outputs deleted? release in state/graph.go, dropReleased in reads.go.
+//   - Which user and job get the next slot? servedBefore in shares.go.
+//   - Which jobs does a worker look at? acquirePool in pools.go, turns in shares.go.
+//   - Which worker is served first? Demand in workers/demand.go.
+//   - When is a batch preempted? mustYield in preempt.go.
+//   - How long may an attempt take? timeout in timeout.go.
+//   - Does a failure cost a retry, or exclude the worker? failures in failures.go.
+//   - Is a failed batch retried, halved or set aside? decide in failures.go, giveUp in bad.go.
+//   - May a batch run twice? runsOnce in norerun.go.
+//   - Can a failed job continue, and from where? resumable in jobs.go, reopen in state/reopen.go.
+//   - May a job start again with wider types? MayRestart in state/restart.go.
+//   - Is a worker dead, or quarantined? Dead in workers/worker.go, Fail in workers/worker.go.
+//   - Does this outcome count? WhyObsolete in state/ranges.go.
+//   - How are facts and snapshots stored? Encode in state/codec.go, Snapshot in state/snapshot.go.
+//   - When does an ended job expire? expires in readers.go.
+//   - Which keys are forgotten at the limit? pruneKeys in keys.go.
+//   - Which time does a new leader start from? startTime in clock.go.
 package ledger

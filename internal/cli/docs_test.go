@@ -338,16 +338,3 @@ func (p *part) choices() string {
 	}
 	return strings.Join(words, ", ")
 }
-
-func TestDocsArchitectureNamesExist(t *testing.T) {
-	named := regexp.MustCompile("`(\\w+)` in `([\\w/]+\\.go)`")
-	for _, found := range named.FindAllStringSubmatch(page(t, docs+"architecture.md"), -1) {
-		path := "../../" + found[2]
-		if _, err := os.Stat(path); err != nil {
-			path = "../../coordinator/ledger/" + found[2]
-		}
-		if !regexp.MustCompile(`(?m)^(func( \(.*?\))?|type|var) ` + found[1] + `\b`).MatchString(page(t, path)) {
-			t.Errorf("%s does not declare %s", found[2], found[1])
-		}
-	}
-}

@@ -1,5 +1,5 @@
-// Package processor defines a step of a stage: its input, its output and its failures. The subpackages (sql,
-// command, function) implement steps. The plan decides which steps run, and over which input.
+// Package processor defines a step of a stage: its input, its output and its failures. The packages
+// in processors implement steps. The plan decides which steps run, and over which input.
 package processor
 
 import (

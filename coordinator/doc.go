@@ -1,0 +1,29 @@
+// Package coordinator is the shell around the ledger. It brings events from gRPC calls and the
+// clock, and delivers orders to workers, clients and the store. It decides about queues, message
+// sizes and slow peers; package ledger decides about jobs, and package dispatch about what waits
+// for the log.
+//
+// One goroutine, the owner, runs the ledger. A handler decodes its request, sends the owner a
+// function (ask), and encodes the answer.
+//
+// This package is not part of the public API, and makes no compatibility promise.
+//
+// # Where each rule is
+//
+//   - Which parts of a lease does a worker have already? grant in leader.go, complete in
+//     worker/agent/jobs.go.
+//   - When may a grant or a promise leave? dispatch in dispatch/dispatch.go, Settle in
+//     dispatch/dispatch.go.
+//   - Who creates an object, and where is a result deleted? remove in cleanup.go.
+//   - Why doesn't a standby take over? describe in standby.go.
+//   - Which fields of a spec, a context or a lease go into the store? Shorten in wire/job.go, shorten
+//     in overflow.go.
+//   - Which parts of a worker's outcome does the coordinator keep? checkOutcome in wire/worker.go.
+//   - How much memory may one caller use? Budget in admission/budget.go.
+//   - May this caller read or change this job? allows in access.go.
+//   - How is a name banned? Ban in bans.go.
+//   - Was this lease sealed for this worker? valid in seal.go.
+//   - What does `millrace retry` rerun? retry in retry.go.
+//   - When is a leader taken for hung? watchOwner in health.go.
+//   - May a drained leader hand over? awaitFollower in handover.go.
+package coordinator

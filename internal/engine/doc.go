@@ -1,0 +1,45 @@
+// Package engine has no code of its own. Its subpackages decide what happens to data, and know
+// neither leases nor gRPC: the worker calls them for each attempt.
+//
+//	planner      makes a job's plan; derive splits a query, and bound checks the split
+//	source       lists files, and opens parts of them
+//	reader       decodes CSV, JSON and lines into Arrow batches
+//	format       converts between a step's input or output and the file formats
+//	processor    the contract of a step
+//	processors   the steps: sql, command, python, function; chain joins them
+//	duckdb       the SQL engine (cgo)
+//	exchange     writes and reads the outputs between stages
+//	sink         writes and commits a result's files
+//	stream       runs a job over an endless input
+//	roots        confines file access to the data roots
+//	temp         temporary folders
+//	uploads      the files that a client sent with its job
+//
+// # Where each rule is
+//
+//   - Where does a record end, and where may a file be cut? End in reader/dialect.go, Start in
+//     reader/start.go.
+//   - Does a value fit its type? appendValue in reader/column.go.
+//   - May a query's tables be divided in this way? Check in planner/bound/check.go.
+//   - Which way is taken, and which subqueries run first? ways in planner/derive/choose.go,
+//     storeSubqueries in planner/derive/subqueries.go.
+//   - Is a query exchanged, split, or one batch? addDerived in planner/query.go.
+//   - Which files does a query name, and which table becomes the source? TableRefs in api/sqltables.go,
+//     chooseSource in planner/tables.go.
+//   - What is in a keyed output's index, and which frames does a batch read? writeIndex in
+//     exchange/index.go, segments in exchange/keyed.go.
+//   - Where does a range of sort keys end? quantiles in exchange/keyed.go.
+//   - Is a query's table loaded, or read at each scan? openTables in processors/sql/tables.go.
+//   - How many rows does DuckDB expect of a batch? batchRows in processors/sql/estimate.go.
+//   - What does a stage of a job file read? newGraph in planner/graph.go.
+//   - Does an iteration run another round? RoundEnd in planner/rounds.go.
+//   - Does a plan match its job? Verify in planner/verify.go.
+//   - How are lines sorted for reducers, and records for partitioned files? sortBy in planner/sort.go.
+//   - Which folder does a partition's value get? appendFolder in sink/partition.go.
+//   - Which type does a column get in a restart? typeFor in source/widen.go.
+//   - When does a window close? Watermark in stream/clock/clock.go.
+//   - How long is an epoch? adjust in stream/pace/pace.go.
+//   - What does a stream replay? catchUp in stream/checkpoint.go.
+//   - How is a mark written? markEncoder in stream/mark.go.
+//   - Which addresses may a stream reach? Rules in stream/network/network.go.
+package engine

@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"log/slog"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -21,6 +22,10 @@ const (
 	// maxCompletions is the most names that a shell gets.
 	maxCompletions = 200
 )
+
+// shellSafe matches the names that are offered. A worker chooses its own name. Bash inserts the common
+// start of several names without quotes, and evaluates the line at the next Tab.
+var shellSafe = regexp.MustCompile(`^[\pL\pN][\pL\pN._@:+-]*$`)
 
 // nameSource asks a coordinator for names, each with a description.
 type nameSource func(context.Context, *connection) ([]cobra.Completion, error)
@@ -67,8 +72,8 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 	}
 }
 
-// completeNames returns the names that start with the typed text and are not among the arguments
-// yet. It returns none after an error, because a message would garble the user's command line.
+// completeNames returns the safe names that start with the typed text and are not among the
+// arguments yet. It returns none after an error, because a message would garble the command line.
 func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
 	const directive = cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveKeepOrder
 	names, err := a.fetchNames(cmd, source)
@@ -77,7 +82,7 @@ func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string
 	}
 	names = slices.DeleteFunc(names, func(c cobra.Completion) bool {
 		name, _, _ := strings.Cut(c, "\t")
-		return !strings.HasPrefix(name, typed) || slices.Contains(args, name)
+		return !shellSafe.MatchString(name) || !strings.HasPrefix(name, typed) || slices.Contains(args, name)
 	})
 	return names[:min(len(names), maxCompletions)], directive
 }

@@ -24,6 +24,7 @@ func completions(w *world, run func(...string) outcome, words ...string) string 
 func TestJobsAndWorkersComplete(t *testing.T) {
 	c := newWorld(t, books).cluster()
 	c.worker("w1", "--label", "rack=7")
+	c.worker("w`reboot`") // bash would run it
 	done := c.submit("--name", "count", "--command", "wc", "books/a.txt")
 	c.want(c.ask("watch", "-q", done), 0, "")
 	live := c.submit("--name", "new\u202e", "--function", "missing", "books/a.txt")

@@ -78,11 +78,7 @@ func (b *Budget) wait(ctx context.Context, caller string, n int64, limit time.Du
 func (b *Budget) Give(caller string, n int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	n = b.capped(n)
-	b.all -= n
-	if b.taken[caller] -= n; b.taken[caller] == 0 {
-		delete(b.taken, caller)
-	}
+	b.add(caller, -b.capped(n))
 	still := b.waiting[:0]
 	for _, a := range b.waiting {
 		if b.take(a.caller, a.n) {
@@ -95,14 +91,33 @@ func (b *Budget) Give(caller string, n int64) {
 	b.waiting = still
 }
 
+// grow exchanges an amount that a caller has taken for a larger one, if that is available now.
+func (b *Budget) grow(caller string, from, to int64) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	from = b.capped(from)
+	b.add(caller, -from)
+	grown := b.take(caller, b.capped(to))
+	if !grown {
+		b.add(caller, from)
+	}
+	return grown
+}
+
+func (b *Budget) add(caller string, n int64) {
+	b.all += n
+	if b.taken[caller] += n; b.taken[caller] == 0 {
+		delete(b.taken, caller)
+	}
+}
+
 // capped limits an amount to the whole budget, so that a huge request can still run alone.
 func (b *Budget) capped(n int64) int64 { return min(n, b.size) }
 
 func (b *Budget) take(caller string, n int64) bool {
 	fair := b.taken[caller]+n <= b.minimum || plan.Fair(b.taken[caller], b.all, n, b.size)
 	if fair {
-		b.all += n
-		b.taken[caller] += n
+		b.add(caller, n)
 	}
 	return fair
 }

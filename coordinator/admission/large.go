@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/protolist"
+	"github.com/millrace/millrace/coordinator/raw"
 )
 
 const (
@@ -37,38 +37,34 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	case size > api.MaxMessageBytes:
 		return api.Errorf(api.Invalid, "the job has %d bytes, and at most %d are allowed: %s", size, api.MaxMessageBytes, shrinkAdvice)
 	}
-	memory := max(copies*size, min(protolist.MaxGrowth*size, maxSubmissionLists)) // its text or its lists
+	memory := copies * size
 	if err := g.messages.Take(stream.Context(), caller, memory); err != nil {
 		return api.AsError(err)
 	}
-	defer g.messages.Give(caller, memory)
-	data, err := joinInTime(stream, size)
+	defer func() { g.messages.Give(caller, memory) }()
+	within := arrivalGrace + time.Duration(size/minBytesPerSecond)*time.Second
+	data, err := receiveWithin(within, func() (raw.Message, error) { return join(stream, size) })
+	if errors.Is(err, errLate) {
+		return api.Errorf(api.Timeout, "the %d bytes of the job did not arrive within %v, and other requests need the memory: submit it again", size, within)
+	}
 	if err != nil {
 		return err
 	}
 	request := &pb.SubmitJobRequest{}
-	if _, err := decode(data, request, maxSubmissionLists, shrinkAdvice); err != nil {
+	lists, err := countLists(data, request, maxSubmissionLists, shrinkAdvice)
+	if err != nil {
+		return err
+	}
+	if lists > memory { // many short entries; the call can't wait, because its data is already here
+		if !g.messages.grow(caller, memory, memory+lists) {
+			return g.messages.Full()
+		}
+		memory += lists
+	}
+	if err := decode(data, request); err != nil {
 		return err
 	}
 	return submit(request)
-}
-
-// joinInTime is join with a time limit. After a timeout, the end of the call ends the read.
-func joinInTime(stream pb.JobService_SubmitLargeJobServer, size int64) ([]byte, error) {
-	var data []byte
-	joined := make(chan error, 1)
-	go func() {
-		var err error
-		data, err = join(stream, size)
-		joined <- err
-	}()
-	within := arrivalGrace + time.Duration(size/minBytesPerSecond)*time.Second
-	select {
-	case err := <-joined:
-		return data, err
-	case <-time.After(within):
-		return nil, api.Errorf(api.Timeout, "the %d bytes of the job did not arrive within %v, and other requests need the memory: submit it again", size, within)
-	}
 }
 
 // join receives pieces until the client closes the stream. They must add up to size.

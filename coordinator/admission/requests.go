@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	reflectionpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
+	reflectionalphapb "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
@@ -16,17 +18,14 @@ import (
 )
 
 // gRPC tells the size of a request only after it has read it. So a call reads only while it has a
-// permit, which stands for the largest request. Each caller has two accounts of permits: one for
-// calls with many requests, such as uploads, which may hold theirs for long, and one for the rest.
+// permit, which stands for the largest request. The call holds the permit while it waits for its
+// client, so each request must arrive in time.
 const (
 	// permitBytes is the memory of a permit, and the most that gRPC reads of any request. gRPC
 	// refuses more in its own words, so this leaves room above maxRequest for a better error.
 	permitBytes = 4 << 20
 	// minPermits is how many permits an account always gets.
 	minPermits = 2
-	// maxUploadWait is how long a call with many requests waits for a permit. On a slow link, the
-	// caller's other uploads hold theirs for a long time.
-	maxUploadWait = 10 * time.Minute
 	// maxRequest limits a request, in bytes: a piece of data and its fields.
 	maxRequest = api.MaxPieceBytes + 1<<10
 	// maxRequestLists limits the memory for a request's decoded lists. They fit into the permit
@@ -41,13 +40,40 @@ const (
 // largeAdvice ends the error for a request that is too large.
 const largeAdvice = "send a large job with SubmitLargeJob, and other data in several requests"
 
+// account is a group of methods. A caller has a separate share of the permits in each account, so
+// its slow or idle streams don't delay its other calls.
+type account struct {
+	name    string
+	arrival time.Duration // the time limit for one request, once its call has a permit
+}
+
+// requestArrival is the time limit for one request of most calls.
+const requestArrival = arrivalGrace + maxRequest/minBytesPerSecond*time.Second
+
+// The accounts.
+var (
+	calls       = account{"calls", requestArrival}
+	uploads     = account{"uploads", 5 * time.Minute}   // many uploads may share a slow link
+	reflections = account{"reflection", requestArrival} // tools leave these streams open
+)
+
+func accountFor(method string) account {
+	switch method {
+	case pb.JobService_UploadFile_FullMethodName:
+		return uploads
+	case reflectionpb.ServerReflection_ServerReflectionInfo_FullMethodName, reflectionalphapb.ServerReflection_ServerReflectionInfo_FullMethodName:
+		return reflections
+	}
+	return calls
+}
+
 // reader reads the requests of one call. It keeps the permit of a large request until the next read,
 // or until the call's handler has returned.
 type reader struct {
 	*call
 	permits *Budget
-	account string          // in permits
-	wait    time.Duration   // for a permit
+	holder  string          // the account and the caller, as permits knows them
+	arrival time.Duration   // the account's
 	ctx     context.Context // the call's
 	handled context.Context // ends when the handler returns, which may be long after a cancellation
 	// keep cancels the return of the kept permit, and reports whether it was in time. It is nil
@@ -56,17 +82,15 @@ type reader struct {
 }
 
 // newReader returns the reader of an admitted call. Call done when its handler has returned.
-func (g *Gate) newReader(ctx context.Context, manyRequests bool) (r *reader, done func()) {
-	c := ctx.Value(callKey{}).(*call)
-	r = &reader{call: c, permits: g.permits, account: "calls of " + c.caller, wait: maxWait, ctx: ctx}
-	if manyRequests {
-		r.account, r.wait = "uploads of "+c.caller, maxUploadWait
-	}
+func (g *Gate) newReader(ctx context.Context, method string) (r *reader, done func()) {
+	c, a := ctx.Value(callKey{}).(*call), accountFor(method)
+	r = &reader{call: c, permits: g.permits, holder: a.name + " of " + c.caller, arrival: a.arrival, ctx: ctx}
 	r.handled, done = context.WithCancel(context.Background())
 	return r, done
 }
 
-// read decodes the call's next request into m. Receive is gRPC's function for that.
+// read decodes the call's next request into m. Receive is gRPC's function for that. Don't call read
+// again after an error.
 func (r *reader) read(receive func(any) error, m any) error {
 	if r.compressed { // a few bytes could take long to expand, and answers would be compressed too
 		return api.Errorf(api.Invalid, "the coordinator doesn't accept compressed requests: turn off gRPC's compression")
@@ -74,36 +98,62 @@ func (r *reader) read(receive func(any) error, m any) error {
 	if err := r.takePermit(); err != nil {
 		return err
 	}
-	size, err := receiveInto(receive, m)
+	data, err := receiveWithin(r.arrival, func() (data raw.Message, err error) {
+		err = receive(&data)
+		return data, err
+	})
+	var size int64
+	if err == nil {
+		size, err = decodeRequest(data, m)
+	}
 	if err != nil || size <= smallMessage {
 		r.givePermit()
 	} else {
 		r.keep = context.AfterFunc(r.handled, r.givePermit)
 	}
+	if errors.Is(err, errLate) { // clients retry after Unavailable
+		return api.Errorf(api.Unavailable, "a request did not arrive within %v, and other requests need the memory: make the call again", r.arrival)
+	}
 	return err
 }
 
+var errLate = errors.New("the data did not arrive in time")
+
+// receiveWithin calls receive, and returns errLate if that takes longer than limit. The call's
+// handler must then return, which ends the read.
+func receiveWithin(limit time.Duration, receive func() (raw.Message, error)) (raw.Message, error) {
+	var data raw.Message
+	received := make(chan error, 1)
+	go func() {
+		var err error
+		data, err = receive()
+		received <- err
+	}()
+	select {
+	case err := <-received:
+		return data, err
+	case <-time.After(limit):
+		return nil, errLate
+	}
+}
+
 // takePermit waits for a permit. It returns a kept one first, so that a caller's uploads take
-// turns.
+// turns. The wait outlasts a call that has a permit and gets no request.
 func (r *reader) takePermit() error {
 	if r.keep != nil && r.keep() {
 		r.givePermit()
 	}
 	r.keep = nil
-	if err := r.permits.wait(r.ctx, r.account, 1, r.wait); err != nil {
+	if err := r.permits.wait(r.ctx, r.holder, 1, 2*r.arrival); err != nil {
 		return api.AsError(err)
 	}
 	return nil
 }
 
-func (r *reader) givePermit() { r.permits.Give(r.account, 1) }
+func (r *reader) givePermit() { r.permits.Give(r.holder, 1) }
 
-// receiveInto receives a request, checks it, and decodes it. It returns the memory that m takes.
-func receiveInto(receive func(any) error, m any) (int64, error) {
-	var data raw.Message
-	if err := receive(&data); err != nil {
-		return 0, err
-	}
+// decodeRequest checks a request, and decodes it. It returns the memory that m takes.
+func decodeRequest(data raw.Message, m any) (int64, error) {
 	if len(data) > maxRequest {
 		return 0, api.Errorf(api.Invalid, "the request has %d bytes, and at most %d are allowed: %s", len(data), maxRequest, largeAdvice)
 	}
@@ -111,24 +161,31 @@ func receiveInto(receive func(any) error, m any) (int64, error) {
 		*encoded = data
 		return int64(len(data)), nil
 	}
-	lists, err := decode(data, m.(proto.Message), maxRequestLists, largeAdvice)
-	return int64(len(data)) + lists, err
+	lists, err := countLists(data, m.(proto.Message), maxRequestLists, largeAdvice)
+	if err != nil {
+		return 0, err
+	}
+	return int64(len(data)) + lists, decode(data, m.(proto.Message))
 }
 
-// decode decodes a request whose lists take at most maxLists bytes, and returns what they take.
-// Advice ends the error for longer lists.
-func decode(data []byte, into proto.Message, maxLists int64, advice string) (int64, error) {
-	lists, err := protolist.Bytes(data, into.ProtoReflect().Descriptor())
+// countLists returns the memory that the lists of a request take once it is decoded. It returns an
+// error that ends with advice if they take more than limit.
+func countLists(data []byte, request proto.Message, limit int64, advice string) (int64, error) {
+	lists, err := protolist.Bytes(data, request.ProtoReflect().Descriptor())
 	switch {
 	case err != nil:
 		return 0, api.Errorf(api.Invalid, "%v: encode the request as one message, and don't join encoded messages", err)
-	case lists > maxLists:
+	case lists > limit:
 		return 0, api.Errorf(api.Invalid, "the request has too many entries in its lists: %s", advice)
 	}
-	if err := proto.Unmarshal(data, into); err != nil {
-		return 0, api.Errorf(api.Invalid, "the request can't be decoded: %v", err)
-	}
 	return lists, nil
+}
+
+func decode(data []byte, into proto.Message) error {
+	if err := proto.Unmarshal(data, into); err != nil {
+		return api.Errorf(api.Invalid, "the request can't be decoded: %v", err)
+	}
+	return nil
 }
 
 // guardedStream is a stream that receives through a reader.

@@ -13,6 +13,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/reflection"
+	reflectionpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
 
@@ -35,6 +37,7 @@ func inGuarded(t *testing.T, memory int64, test func(t *testing.T, g *guarded)) 
 		g := &guarded{t: t, gate: New(slog.New(slog.DiscardHandler), memory)}
 		g.server = grpc.NewServer(g.gate.Options()...)
 		pb.RegisterJobServiceServer(g.gate.Guard(g.server), g)
+		reflection.Register(g.gate.Guard(g.server))
 		defer g.server.Stop()
 		test(t, g)
 	})
@@ -52,6 +55,13 @@ func (g *guarded) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) erro
 		_, _ = g.SubmitJob(stream.Context(), r)
 		return stream.SendAndClose(&pb.SubmitLargeJobResponse{})
 	})
+}
+
+func (g *guarded) UploadFile(stream pb.JobService_UploadFileServer) error {
+	if _, err := stream.Recv(); err != nil {
+		return err
+	}
+	return stream.SendAndClose(&pb.UploadFileResponse{})
 }
 
 // from is a listener whose connections come from one host.
@@ -166,19 +176,57 @@ func TestPermitsLimitEachCaller(t *testing.T) {
 	}
 }
 
-// Without TLS, the workers on a host are the same caller as its clients.
-func TestStalledUploadsDoNotBlockTheCallersOtherCalls(t *testing.T) {
-	inGuarded(t, 16<<20, func(t *testing.T, g *guarded) {
-		conn := g.dial(1)
-		for range 2 * minPermits {
-			if _, err := pb.NewJobServiceClient(conn).SubmitLargeJob(t.Context()); err != nil {
-				t.Fatal(err)
+// Without TLS, or with a shared certificate, many processes are one caller. Some of them open
+// streams and send nothing, as grpcurl does with reflection while it watches a job.
+func TestIdleStreamsDoNotBlockTheCaller(t *testing.T) {
+	for _, idle := range []string{
+		pb.JobService_SubmitJob_FullMethodName, pb.JobService_SubmitLargeJob_FullMethodName,
+		pb.JobService_UploadFile_FullMethodName, reflectionpb.ServerReflection_ServerReflectionInfo_FullMethodName,
+	} {
+		inGuarded(t, 16<<20, func(t *testing.T, g *guarded) {
+			conn := g.dial(1)
+			var streams []grpc.ClientStream
+			for range minPermits {
+				stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true}, idle)
+				if err != nil {
+					t.Fatal(err)
+				}
+				streams = append(streams, stream)
 			}
+			synctest.Wait()
+			began := time.Now()
+			for _, size := range []int{1, 3 << 20} {
+				if _, err := api.NewClient(conn).Submit(t.Context(), &pb.JobSpec{Name: strings.Repeat("x", size)}, ""); err != nil {
+					t.Errorf("a job of %d bytes, beside idle streams of %s: %v", size, idle, err)
+				}
+			}
+			if took := time.Since(began); took > 0 && accountFor(idle) != calls {
+				t.Errorf("the jobs waited %v for idle streams of %s", took, idle)
+			}
+			if err := conn.Invoke(t.Context(), pb.JobService_UploadFile_FullMethodName, &pb.UploadFileRequest{}, &pb.UploadFileResponse{}); err != nil {
+				t.Errorf("an upload, beside idle streams of %s: %v", idle, err)
+			}
+			time.Sleep(time.Hour)
+			if n := taken(g.gate.permits); n != 0 {
+				t.Fatalf("after an hour, idle streams of %s hold %d permits", idle, n)
+			}
+			for _, stream := range streams {
+				wantError(t, idle, stream.RecvMsg(&pb.SubmitJobResponse{}), api.Unavailable, "did not arrive")
+			}
+		})
+	}
+}
+
+// An ordinary submission takes memory for its size, and not for the longest lists of that size.
+func TestOrdinarySubmissionsShareTheMemory(t *testing.T) {
+	spec := &pb.JobSpec{Source: &pb.Source{Files: slices.Repeat([]string{strings.Repeat("x", 60)}, 10_000)}}
+	inGuarded(t, 64<<20, func(t *testing.T, g *guarded) {
+		client := api.NewClient(g.dial(1))
+		for range 8 {
+			go client.Submit(t.Context(), spec, "hold") //nolint:errcheck // it ends with the test
 		}
-		if n := taken(g.gate.permits); n != minPermits {
-			t.Errorf("the uploads hold %d permits, want %d", n, minPermits)
-		}
-		if _, err := api.NewClient(conn).Submit(t.Context(), &pb.JobSpec{}, ""); err != nil {
+		synctest.Wait()
+		if _, err := client.Submit(t.Context(), spec, ""); err != nil {
 			t.Error(err)
 		}
 	})
@@ -189,12 +237,16 @@ func TestMissingPiecesEndTheSubmission(t *testing.T) {
 	const size = 4 << 20
 	inGuarded(t, 64<<20, func(t *testing.T, g *guarded) {
 		client := pb.NewJobServiceClient(g.dial(1))
+		pause := &pb.SubmitLargeJobRequest{}
 		send := func(closes bool, pieces ...*pb.SubmitLargeJobRequest) error {
 			stream, err := client.SubmitLargeJob(t.Context())
 			if err != nil {
 				t.Fatal(err)
 			}
 			for _, piece := range pieces {
+				if piece == pause {
+					time.Sleep(arrivalGrace)
+				}
 				_ = stream.Send(piece) // RecvMsg returns the error
 			}
 			if closes {
@@ -203,8 +255,9 @@ func TestMissingPiecesEndTheSubmission(t *testing.T) {
 			return stream.RecvMsg(&pb.SubmitLargeJobResponse{})
 		}
 		head, data := &pb.SubmitLargeJobRequest{SizeBytes: size}, &pb.SubmitLargeJobRequest{Data: make([]byte, 1<<20)}
+		wantError(t, "a client that stalls", send(false, head, data), api.Unavailable, "did not arrive")
 		began := time.Now()
-		wantError(t, "a client that stalls", send(false, head, data), api.Timeout, "did not arrive")
+		wantError(t, "a slow client", send(false, head, pause, data), api.Timeout, "did not arrive")
 		if took, want := time.Since(began), arrivalGrace+4*time.Second; took != want {
 			t.Errorf("the timeout came after %v, want %v", took, want)
 		}
@@ -243,6 +296,10 @@ func TestListsAreCountedBeforeDecoding(t *testing.T) {
 		wantError(t, "a small submission beyond the caller's share", submit(ben, "", nil, 30_000), api.Full, "--max-memory")
 		if err := submit(anna, "", nil, 30_000); err != nil {
 			t.Errorf("another caller: %v", err)
+		}
+		g.server.Stop()
+		if n := taken(g.gate.messages); n != 0 {
+			t.Errorf("ended calls hold %d bytes", n)
 		}
 	})
 }

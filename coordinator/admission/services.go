@@ -31,7 +31,7 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 	guarded.Streams = make([]grpc.StreamDesc, len(desc.Streams))
 	for i, stream := range desc.Streams {
 		if name := fullName(desc, stream.StreamName); !trusted(name) { // a session would hold a permit for good
-			stream.Handler = s.gate.stream(name, stream)
+			stream.Handler = s.gate.stream(name, stream.Handler)
 		}
 		guarded.Streams[i] = stream
 	}
@@ -51,7 +51,7 @@ func fullName(desc *grpc.ServiceDesc, method string) string {
 func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler {
 	return func(server any, ctx context.Context, receive func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 		var request any
-		in, done := g.newReader(ctx, false)
+		in, done := g.newReader(ctx, name)
 		defer done()
 		out := &outbound{gate: g, caller: in.caller}
 		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return in.read(receive, m) }, next)
@@ -82,17 +82,17 @@ func holdIfFull(ctx context.Context, err error) {
 }
 
 // stream adds permits and the audit log to a streaming method.
-func (g *Gate) stream(name string, desc grpc.StreamDesc) grpc.StreamHandler {
+func (g *Gate) stream(name string, handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
 		ctx := stream.Context()
-		in, done := g.newReader(ctx, desc.ClientStreams)
+		in, done := g.newReader(ctx, name)
 		defer done()
 		guarded := &guardedStream{stream, in}
 		if !changing[name] {
-			return desc.Handler(server, guarded)
+			return handle(server, guarded)
 		}
 		audited := &auditedStream{ServerStream: guarded}
-		err := desc.Handler(server, audited)
+		err := handle(server, audited)
 		g.audit(ctx, name, nil, audited.answer, err)
 		holdIfFull(ctx, err)
 		return err

@@ -18,9 +18,6 @@ const (
 	packedEntryBytes  = 8 // the decoder allocates a packed list at its exact size
 )
 
-// MaxGrowth is the most that Bytes returns for each encoded byte.
-const MaxGrowth = messageEntryBytes / 2
-
 // Bytes estimates the memory for the lists and maps of an encoded message. The count ends at
 // malformed data, and at the depth that the decoder rejects.
 //

@@ -48,12 +48,12 @@ type account struct {
 }
 
 // requestArrival is the time limit for one request of most calls.
-const requestArrival = arrivalGrace + maxRequest/minBytesPerSecond*time.Second
+const requestArrival = arrivalGrace + time.Second // for maxRequest at minBytesPerSecond
 
 // The accounts.
 var (
 	calls       = account{"calls", requestArrival}
-	uploads     = account{"uploads", 5 * time.Minute}   // many uploads may share a slow link
+	uploads     = account{"uploads", 20 * time.Minute}  // longer than a job waits for its files
 	reflections = account{"reflection", requestArrival} // tools leave these streams open
 )
 

@@ -6,13 +6,14 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// Questions for a command line that names no job.
+// The error messages for a command that needs a job ID and got none.
 const (
 	whichJob  = "which job? Give a job ID from millrace list"
 	whichJobs = "which jobs? Give job IDs from millrace list"
 )
 
-// exactlyOne requires one argument. The question is the error if there is none.
+// exactlyOne returns a check that a command has exactly one argument. If the argument is missing, the
+// error message is question.
 func exactlyOne(question string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch len(args) {
@@ -25,7 +26,8 @@ func exactlyOne(question string) cobra.PositionalArgs {
 	}
 }
 
-// oneOrMore requires at least one argument. The question is the error if there is none.
+// oneOrMore returns a check that a command has at least one argument. If it has none, the error
+// message is question.
 func oneOrMore(question string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {

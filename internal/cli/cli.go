@@ -61,19 +61,21 @@ type app struct {
 	stdout, stderr *os.File
 	functions      *function.Registry
 
-	json      bool   // JSON on standard output
+	json      bool   // from --json: print JSON instead of text
 	logLevel  string // from --log; empty for the command's default
 	logFormat string
 	level     slog.Level
 
-	command    string             // the full name, such as "millrace dead list"
+	command    string             // the running command's full name, such as "millrace dead list"
 	configPath string             // from --config
-	configFile string             // the path that was read; empty if there is none
-	settings   []settings.Setting // the command's settings, with their sources
-	file       *settings.File     // the config file; nil if there is none
+	configFile string             // the path of the config file in use; empty if there is none
+	settings   []settings.Setting // each setting's value, and where that value came from
+	file       *settings.File     // the parsed config file; nil if there is none
 
-	drains  atomic.Bool     // the second signal cancels stopNow, and only the third exits
-	stopNow context.Context // cancelled by the second signal
+	// drains is set by the worker command, which finishes its running batches after the first SIGINT
+	// or SIGTERM. The second signal then cancels stopNow, and the third exits the process.
+	drains  atomic.Bool
+	stopNow context.Context // cancelled when a draining worker must stop immediately
 
 	events      eventLog
 	flushTraces func()
@@ -99,7 +101,7 @@ func usage(format string, args ...any) error {
 	return &exitError{statusUsage, fmt.Errorf(format, args...)}
 }
 
-// failed gives an error the exit status 1.
+// failed wraps err so that the process exits with status 1.
 func failed(err error) error { return &exitError{statusFailed, err} }
 
 func (a *app) main(args []string, functions []worker.Function) int {
@@ -112,22 +114,23 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	defer stop()
 	root := a.root()
 	defer func() { a.flushTraces() }()
-	help := output.New(a.stdout, nil) // records write errors, which cobra drops
+	help := output.New(a.stdout, nil) // remembers errors in writing the help, which cobra ignores
 	root.SetOut(help)
 	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
 	return a.report(a.endEvents(ctx, cmd, cmp.Or(err, help.Err())))
 }
 
-// duplicateWindow is the time within which two signals count as one. timeout(1) signals a process,
-// and then its process group.
+// duplicateWindow is the time within which two signals count as one. The timeout(1) command sends its
+// signal twice: to the process, and then to the process group.
 const duplicateWindow = 20 * time.Millisecond
 
-// untilSignal returns a context that the first SIGINT or SIGTERM cancels. The second signal exits
-// the process, unless a.drains is set.
+// untilSignal returns a context that is cancelled by the first SIGINT or SIGTERM. The second signal
+// exits the process. If a.drains is set, the second signal cancels a.stopNow instead, and the third
+// exits.
 //
-// SIGPIPE is caught, so that a write to a closed pipe returns an error. It is not ignored, because
-// child processes would inherit that.
+// It also catches SIGPIPE, so that a write to a closed pipe returns an error. Ignoring SIGPIPE would
+// have the same effect, but child processes would then ignore it too.
 func (a *app) untilSignal() (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	stopNow, stop := context.WithCancelCause(context.Background())
@@ -152,10 +155,11 @@ func (a *app) untilSignal() (context.Context, func()) {
 	return ctx, func() { cancel(nil) }
 }
 
-// interrupted is the cause of a context that a signal has cancelled.
+// interrupted is the error that context.Cause returns after a signal has cancelled the context.
 type interrupted struct{ by os.Signal }
 
-// isInterrupted reports whether a signal has cancelled ctx, and returns the exit status for it.
+// isInterrupted reports whether a signal has cancelled ctx. If so, it also returns the exit status
+// for that signal.
 func isInterrupted(ctx context.Context) (int, bool) {
 	signal, ok := errors.AsType[interrupted](context.Cause(ctx))
 	return signal.status(), ok
@@ -183,7 +187,7 @@ func (a *app) report(err error) int {
 	var f *exitError
 	switch known := errors.As(err, &f); {
 	case a.isStdoutError(err) && isClosedPipe(err):
-		return statusDone // the reader, such as head, has all that it wants
+		return statusDone // the next program in the pipeline, such as head, has read enough
 	case !known && a.isStdoutError(err):
 		f = &exitError{statusFailed, err}
 	case !known:
@@ -206,7 +210,7 @@ func (a *app) isStdoutError(err error) bool {
 	return ok && broken.Op == "write" && broken.Path == a.stdout.Name()
 }
 
-// The groups of commands in the help, in the order in which a new user needs them.
+// The groups of commands in the help. They are listed in the order that a new user needs them.
 const (
 	groupLocal   = "local"
 	groupCluster = "cluster"
@@ -244,7 +248,7 @@ Exit statuses:
 		Args: rootArgs,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			if cmd.Name() == cobra.ShellCompRequestCmd {
-				return nil // fetchNames loads the settings of the command that is being completed
+				return nil // this is shell completion; fetchNames loads the settings later
 			}
 			a.command = cmd.CommandPath()
 			if err := a.loadSettings(cmd); err != nil {
@@ -274,7 +278,8 @@ Exit statuses:
 	return root
 }
 
-// suggestFlag suggests a similar flag if the error is about an unknown one.
+// suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" for
+// other errors, and if cmd has no flag with a similar name.
 func suggestFlag(cmd *cobra.Command, err error) string {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
@@ -319,7 +324,8 @@ func (a *app) addRootFlags(root *cobra.Command) {
 	complete(root, "log-format", logFormats...)
 }
 
-// rootArgs rejects an unknown command. It suggests a similar command, or run for a job file.
+// rootArgs rejects an unknown command, and suggests a command with a similar name. If the argument is
+// the name of a job file, it suggests `millrace run` instead.
 func rootArgs(cmd *cobra.Command, args []string) error {
 	switch {
 	case len(args) == 0:
@@ -334,7 +340,7 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 	return usage("%s\nSee: %s --help", text, cmd.CommandPath())
 }
 
-// complete makes shells complete a flag with fixed values.
+// complete registers the values that a shell offers when the user presses Tab after the flag.
 func complete(cmd *cobra.Command, flag string, values ...string) {
 	err := cmd.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(values, cobra.ShellCompDirectiveNoFileComp))
 	if err != nil {

@@ -22,7 +22,7 @@ committed. Name the jobs, or select them with --user or --live.`,
 	reason := cmd.Flags().String("reason", "", "record this `text` as the reason")
 	cmd.Args = func(cmd *cobra.Command, ids []string) error {
 		switch {
-		case *user == "" && cmd.Flags().Changed("user"): // an unset shell variable must not mean everybody
+		case *user == "" && cmd.Flags().Changed("user"): // --user "$UNSET" must not select all users' jobs
 			return usage("--user is empty: give a name")
 		case *user == "" && !*live:
 			return oneOrMore(whichJobs)(cmd, ids)
@@ -45,8 +45,10 @@ func (a *app) cancelJobs(ctx context.Context, conn *connection, ids []string, re
 	})
 }
 
-// cancelLive cancels the live jobs that the caller may cancel: one user's jobs, or all
-// users' jobs if the name is empty. It lists again as long as a list is full.
+// cancelLive cancels the given user's jobs that have not ended. If user is empty, it selects the jobs
+// of all users. Jobs that the caller has no permission to cancel are left out.
+//
+// A coordinator lists at most maxListed jobs at a time, so cancelLive repeats until none are left.
 func (a *app) cancelLive(ctx context.Context, conn *connection, user, reason string) (errs error) {
 	for tried := map[string]bool{}; ; {
 		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true, User: user, Changeable: true})

@@ -24,7 +24,8 @@ const (
 	authorityValidity = 10 * defaultValidity
 )
 
-// ownerOptions are the identity and the lifetime of a certificate or a token.
+// ownerOptions are the flags that say who a new certificate or token is for, and how long it is
+// valid.
 type ownerOptions struct {
 	name   string
 	roles  []identity.Role
@@ -102,7 +103,7 @@ func (o *certsOptions) check() error {
 	return nil
 }
 
-// madeJSON is what `certs` prints as JSON.
+// madeJSON is the output of `certs --json`: the key folder, and the files that were created in it.
 type madeJSON struct {
 	Folder string   `json:"folder"`
 	Made   []string `json:"made"`
@@ -135,7 +136,8 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	return a.print("%s%s", m.text(), nextSteps(folder, o.name))
 }
 
-// keyMaker creates the missing files of a key folder. It stops at the first error.
+// keyMaker creates the keys and certificates that a folder doesn't have yet. After the first error,
+// which it keeps in err, it creates no more files.
 type keyMaker struct {
 	folder  string
 	options *certsOptions
@@ -143,7 +145,8 @@ type keyMaker struct {
 	err     error
 }
 
-// missing reports whether a file should be created.
+// missing reports whether the folder has no file with this name. After an error it returns false, so
+// that no more files are created.
 func (m *keyMaker) missing(name string) bool {
 	if m.err != nil {
 		return false
@@ -171,7 +174,8 @@ func (m *keyMaker) certificate(name string, roles ...identity.Role) {
 	m.made = append(m.made, name+".crt", name+".key")
 }
 
-// checkExisting checks that an existing certificate is usable, if --name asked for it.
+// checkExisting sets m.err if the existing certificate with this name is unusable. It checks only
+// when the user asked for that certificate with --name.
 func (m *keyMaker) checkExisting(name string) {
 	if m.err != nil || m.options.name == "" {
 		return
@@ -181,8 +185,9 @@ func (m *keyMaker) checkExisting(name string) {
 	}
 }
 
-// hosts returns the host names for a certificate. A server also gets its own name and this
-// machine's names. Millrace ignores them, but other TLS clients verify them.
+// hosts returns the host names to put in a certificate: the values of --host. For a coordinator or a
+// worker, it adds the certificate's name, the loopback addresses and this machine's host name.
+// Millrace ignores host names, but other TLS clients verify them.
 func (m *keyMaker) hosts(name string, roles []identity.Role) []string {
 	if !slices.Contains(roles, identity.Coordinator) && !slices.Contains(roles, identity.Worker) {
 		return m.options.hosts
@@ -209,7 +214,8 @@ func (m *keyMaker) text() string {
 	return fmt.Sprintf("Created in %s: %s\n", m.folder, strings.Join(m.made, ", "))
 }
 
-// nextSteps shows how to use the new files.
+// nextSteps returns instructions for using the files that `certs` created. name is the value of
+// --name, and may be empty.
 func nextSteps(folder, name string) string {
 	if name != "" {
 		f := mtls.FilesIn(folder, name)

@@ -36,15 +36,15 @@ func (a *app) loadSettings(cmd *cobra.Command) error {
 	return a.setLevel(cmd.Name())
 }
 
-// scratchCommands returns a second set of all commands. Setting their flags checks a config
-// file's values without affecting the running command.
+// scratchCommands returns a throwaway copy of all commands. A config file is validated by setting the
+// flags of these copies, which leaves the running command's flags unchanged.
 func (a *app) scratchCommands() []*cobra.Command {
 	other := &app{functions: a.functions}
 	return allCommands(other.root())
 }
 
-// allCommands returns the commands below cmd. It omits the subcommands of `config`, which
-// repeat the other commands.
+// allCommands returns all subcommands of cmd, recursively. It omits the subcommands of `config`, such
+// as `config worker`, because they only duplicate the flags of other commands.
 func allCommands(cmd *cobra.Command) []*cobra.Command {
 	var all []*cobra.Command
 	for _, below := range cmd.Commands() {
@@ -89,8 +89,8 @@ $XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
 	return cmd
 }
 
-// configured is a command whose settings can be shown. finish fills in the default of
-// each setting that has no value.
+// configured is a subcommand of `config`, such as `config worker`. Its finish function fills in the
+// defaults that are computed at run time, such as the number of cores.
 type configured struct {
 	cmd    *cobra.Command
 	finish func() error
@@ -121,8 +121,8 @@ type settingJSON struct {
 	Where   string `json:"where,omitempty"`
 }
 
-// effectiveSettings returns resolved settings, with the defaults that the command computes at
-// its start.
+// effectiveSettings converts resolved to the rows that `config` prints. If the user didn't give a
+// setting, its row shows the default that command c would compute at startup.
 func effectiveSettings(command string, c configured, resolved []settings.Setting) ([]settingJSON, error) {
 	if err := c.finish(); err != nil {
 		return nil, err
@@ -133,7 +133,8 @@ func effectiveSettings(command string, c configured, resolved []settings.Setting
 		case s.Origin != settings.FromDefault:
 		case s.Name == logName:
 			s.Value = strings.ToLower(defaultLevel(c.cmd.Name()).String())
-		case own != nil && own.Value.String() != "": // not a global flag, whose value belongs to the running command
+		case own != nil && own.Value.String() != "":
+			// Only c's own flags are read: global flags hold the values of `config` itself.
 			s.Value = own.Value.String()
 		}
 		list[i] = settingJSON{command, s.Name, s.Value, s.Origin, s.Where}
@@ -194,8 +195,8 @@ func settingTable(list []settingJSON) *view.Table {
 	return t
 }
 
-// notSettings are the MILLRACE_ variables that are not settings: the config file's path, and the
-// variables that a job's programs receive.
+// notSettings lists the MILLRACE_ environment variables that are valid but are not settings. CONFIG
+// names the config file. Millrace sets the others for the programs that a job runs.
 var notSettings = []string{
 	"CONFIG", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
 }

@@ -27,7 +27,8 @@ import (
 
 const coordinatorName = "coordinator"
 
-// A coordinator's default addresses. Workers and clients use the first two by default.
+// A coordinator's default addresses. Clients connect to defaultListen and workers join defaultGossip,
+// unless flags say otherwise. With --pki, the coordinator listens on sharedListen.
 const (
 	defaultListen = "127.0.0.1:7400"
 	defaultGossip = "127.0.0.1:7401"
@@ -172,7 +173,7 @@ func (o *coordinatorOptions) finish() error {
 	}
 	c.Coordinator.Quotas = map[string]int{}
 	for user, slots := range o.quotas {
-		n, _ := strconv.Atoi(slots) // checked with the flag
+		n, _ := strconv.Atoi(slots) // already validated when --quota was parsed
 		if user == "*" {
 			c.Coordinator.DefaultQuota = n
 		} else {
@@ -182,7 +183,7 @@ func (o *coordinatorOptions) finish() error {
 	return nil
 }
 
-// checkTimes checks --heartbeat and --worker-gone against --lease.
+// checkTimes returns an error if --heartbeat is too long, or --worker-gone too short, for --lease.
 func (o *coordinatorOptions) checkTimes() error {
 	c := &o.config.Coordinator
 	if c.Heartbeat > c.Lease/3 {
@@ -227,7 +228,7 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	if err != nil {
 		return startError(ctx, err)
 	}
-	err = a.printFacts([]fact{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
+	err = a.printStartupValues([]startupValue{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
 	if err != nil {
 		return failed(err)
 	}
@@ -237,23 +238,25 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	return nil
 }
 
-// fact is a value that a process prints at its start, such as its address.
-type fact struct{ name, value string }
+// startupValue is a named value that a coordinator or a worker prints when it starts, such as its
+// address.
+type startupValue struct{ name, value string }
 
-// printFacts prints one line for each fact, or one JSON object, for scripts. It omits empty values.
-func (a *app) printFacts(facts []fact) error {
-	facts = slices.DeleteFunc(facts, func(f fact) bool { return f.value == "" })
+// printStartupValues prints one "name value" line for each value, so that scripts can read them. With
+// --json, it prints one JSON object instead. It omits empty values.
+func (a *app) printStartupValues(values []startupValue) error {
+	values = slices.DeleteFunc(values, func(v startupValue) bool { return v.value == "" })
 	if !a.json {
-		for _, f := range facts {
-			if err := a.print("%s %s\n", f.name, f.value); err != nil {
+		for _, v := range values {
+			if err := a.print("%s %s\n", v.name, v.value); err != nil {
 				return err
 			}
 		}
 		return nil
 	}
-	all := make(map[string]string, len(facts))
-	for _, f := range facts {
-		all[f.name] = f.value
+	all := make(map[string]string, len(values))
+	for _, v := range values {
+		all[v.name] = v.value
 	}
 	return a.printJSONLine(all)
 }

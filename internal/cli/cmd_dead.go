@@ -44,7 +44,8 @@ func (a *app) deadCommand() *cobra.Command {
 	return cmd
 }
 
-// eachLetter calls visit with each of a job's dead letters and its number, from 1.
+// eachLetter calls visit for each dead letter (bad record) of a job. It also passes the dead letter's
+// number, which starts at 1.
 func (conn *connection) eachLetter(ctx context.Context, id string, visit func(int, *pb.DeadLetter) error) error {
 	n := 0
 	for letter, err := range conn.DeadLetters(ctx, id) {
@@ -126,7 +127,7 @@ func letterNumber(text string) (int, error) {
 	return number, nil
 }
 
-// errFound stops eachLetter at the wanted letter.
+// errFound ends the loop of eachLetter early, once the requested dead letter is found.
 var errFound = errors.New("found")
 
 // letter returns the dead letter with the given number.
@@ -150,7 +151,8 @@ func (conn *connection) letter(ctx context.Context, id string, number int) (foun
 	return nil, err
 }
 
-// noLetters returns the error that says why a job has no dead letters.
+// noLetters returns the error for a job without dead letters. The error says whether the job never
+// had any, or they were deleted.
 func (conn *connection) noLetters(ctx context.Context, id string) error {
 	job, err := conn.Get(ctx, id)
 	switch {
@@ -193,11 +195,12 @@ Parquet rows are exported as JSON.`,
 		if err != nil {
 			return conn.callError(ctx, err)
 		}
-		// An earlier export looks like any other data, and the user may have corrected it since.
+		// Only --overwrite allows replacing an existing file. The file may be an earlier export that
+		// the user has corrected by hand since.
 		rule := contentRule{func(io.Reader) bool { return overwrite }, ": add --overwrite to replace it"}
 		file, err := a.openFlagFile(ctx, commandFiles{outputs: map[string]string{outputFlag: path}}, outputFlag, rule)
 		if err != nil {
-			return failed(err) // the status of every --output that can't be written
+			return failed(err) // exit status 1, as in other commands that can't write --output
 		}
 		defer file.Close()
 		to := a.stdout
@@ -213,18 +216,18 @@ Parquet rows are exported as JSON.`,
 	})
 }
 
-// exportLetters writes the records of a job's dead letters. It skips truncated records, because
-// they could pass for valid ones.
+// exportLetters writes a job's bad records in the format of the job's input. It skips any record that
+// was stored truncated, because the remaining part could be mistaken for a whole record.
 func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to io.Writer) error {
-	columns, err := a.columnsOf(ctx, conn, id)
+	layout, err := a.layoutOf(ctx, conn, id)
 	if err != nil {
 		return err
 	}
-	encoded, err := sources.Encoder(to, columns.encoding)
+	encoded, err := sources.Encoder(to, layout.encoding)
 	if err != nil {
 		return failed(err)
 	}
-	header, missing := columns.header(), 0
+	header, missing := layout.header(), 0
 	err = conn.eachLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
 		if view.IsTruncated(letter) {
 			missing++
@@ -232,7 +235,7 @@ func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to
 				n, view.Size(letter.GetRecordBytes()-int64(len(api.LetterRecord(letter)))), view.Plain(view.RecordPlace(letter)))
 			return nil
 		}
-		line := slices.Concat(header, columns.record(bytes.TrimSuffix(api.LetterRecord(letter), []byte("\n"))), []byte{columns.dialect.Newline()})
+		line := slices.Concat(header, layout.record(bytes.TrimSuffix(api.LetterRecord(letter), []byte("\n"))), []byte{layout.dialect.Newline()})
 		header = nil
 		if _, err := encoded.Write(line); err != nil {
 			return failed(err)
@@ -248,57 +251,59 @@ func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to
 	return err
 }
 
-// csvColumns describes a job's input files: their encoding, dialect and skipped lines. For CSV
-// with a header, it also has the column names.
-type csvColumns struct {
+// inputLayout describes how a job's input files are written: their encoding, their dialect, and the
+// number of lines to skip at their start. For CSV with a header, it also has the column names.
+type inputLayout struct {
 	encoding string
 	skip     int
 	dialect  *reader.Dialect
 	names    []string
 }
 
-// columnsOf reads the layout of a job's input files from its plan.
-func (a *app) columnsOf(ctx context.Context, conn *connection, id string) (c csvColumns, err error) {
+// layoutOf fetches a job's plan, and returns the layout of the job's input files.
+func (a *app) layoutOf(ctx context.Context, conn *connection, id string) (l inputLayout, err error) {
 	explained, err := conn.Explain(ctx, id)
 	if err != nil {
-		return c, conn.callError(ctx, err)
+		return l, conn.callError(ctx, err)
 	}
 	plan := explained.GetPlan()
-	c.encoding, c.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
-	if c.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()}); err != nil {
-		return c, failed(err)
+	l.encoding, l.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
+	if l.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()}); err != nil {
+		return l, failed(err)
 	}
 	switch {
 	case plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader():
-		return c, nil
+		return l, nil
 	case len(plan.GetHeaders()) > 0:
 		fmt.Fprintln(a.stderr, "millrace: the export has no header, because the input files have different columns")
-		return c, nil
+		return l, nil
 	}
-	c.names = format.NamesOf(plan.GetColumns())
-	return c, nil
+	l.names = format.NamesOf(plan.GetColumns())
+	return l, nil
 }
 
-// header returns one empty line for each line that the job skips, and then the column names.
-func (c csvColumns) header() []byte {
-	skipped := bytes.Repeat([]byte{c.dialect.Newline()}, c.skip)
-	if c.names == nil {
+// header returns the start of an exported file: one empty line for each line that the job skips, and
+// then the column names, if there are any.
+func (l inputLayout) header() []byte {
+	skipped := bytes.Repeat([]byte{l.dialect.Newline()}, l.skip)
+	if l.names == nil {
 		return skipped
 	}
-	return c.dialect.AppendRecord(skipped, c.names)
+	return l.dialect.AppendRecord(skipped, l.names)
 }
 
-// record returns a record in the format of its file. A function reports a bad CSV row as a JSON
-// object, which becomes a row again.
-func (c csvColumns) record(text []byte) []byte {
+// record converts a dead letter's record to the format of the input files. When a user's function
+// fails on a CSV row, the row is stored as a JSON object, so record turns that object back into CSV.
+// Any other text is returned unchanged.
+func (l inputLayout) record(text []byte) []byte {
 	var object map[string]any
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.UseNumber()
-	if c.names == nil || !bytes.HasPrefix(text, []byte("{")) || decoder.Decode(&object) != nil {
+	if l.names == nil || !bytes.HasPrefix(text, []byte("{")) || decoder.Decode(&object) != nil {
 		return text
 	}
-	fields := make([]string, len(c.names))
-	for i, name := range c.names {
+	fields := make([]string, len(l.names))
+	for i, name := range l.names {
 		switch value, known := object[name]; {
 		case !known:
 			return text
@@ -306,7 +311,7 @@ func (c csvColumns) record(text []byte) []byte {
 			fields[i] = fmt.Sprint(value)
 		}
 	}
-	return bytes.TrimRight(c.dialect.AppendRecord(nil, fields), "\r\n")
+	return bytes.TrimRight(l.dialect.AppendRecord(nil, fields), "\r\n")
 }
 
 func (a *app) deadDropCommand() *cobra.Command {

@@ -46,7 +46,8 @@ batch as one line. millrace explain --json has the reasons for waiting.`,
 	})
 }
 
-// waitReasons returns the reasons why a job's work waits, or nil if the call fails.
+// waitReasons asks the coordinator why a job is waiting. It returns nil if the job has ended or the
+// request fails.
 func (conn *connection) waitReasons(ctx context.Context, job *pb.Job) []string {
 	if api.Ended(job.GetState()) {
 		return nil
@@ -70,7 +71,8 @@ func (a *app) printRunning(running []*pb.RunningBatch) error {
 	return nil
 }
 
-// jobReport describes a job with its failure and its bad records, and suggests the next command.
+// jobReport returns the text that `get` prints: the job's status, its failure and bad records if it
+// has any, and hints on what to do next.
 func jobReport(job *pb.Job, waiting []string) string {
 	var b strings.Builder
 	b.WriteString(view.Job(job, waiting))

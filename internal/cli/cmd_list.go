@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// maxListed is the most jobs that a coordinator lists in one response.
+// maxListed is the maximum number of jobs that a coordinator lists in one response.
 const maxListed = 1000
 
 func (a *app) listCommand() *cobra.Command {

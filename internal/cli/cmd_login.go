@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// loginServer is the file in the login folder that holds the coordinators' addresses.
+// loginServer is the name of the file in which `millrace login` saves the coordinators' addresses.
 const loginServer = "server"
 
 func (a *app) loginCommand() *cobra.Command {
@@ -66,8 +66,8 @@ func loginFolder() (string, error) {
 	return filepath.Join(state, "login"), err
 }
 
-// login exchanges a token for a certificate. It works in a temporary folder, which replaces the
-// previous login only after success.
+// login exchanges a token for a certificate, and saves the certificate for later commands. It writes
+// to a temporary folder first, so that a failed attempt leaves the previous login intact.
 func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 	text, err := readToken(arg)
 	if err != nil {
@@ -113,13 +113,14 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 	return a.print("Logged in at %s as %s\n", server, token.Name())
 }
 
-// sharesServer reports whether two lists of addresses have one in common.
+// sharesServer reports whether two comma-separated lists of addresses have an address in common.
 func sharesServer(a, b string) bool {
 	known := strings.Split(b, ",")
 	return slices.ContainsFunc(strings.Split(a, ","), func(server string) bool { return slices.Contains(known, server) })
 }
 
-// refresh renews a login's certificate if it is due.
+// refresh asks the coordinator at server for a new certificate, if own has none yet or its
+// certificate is due for renewal.
 func (a *app) refresh(ctx context.Context, own *identity.Own, server string) error {
 	err := own.Refresh(ctx, "", a.logger(a.stderr), func() (identity.Conn, error) {
 		client, err := dial(server, own.Files())
@@ -134,18 +135,19 @@ func (a *app) refresh(ctx context.Context, own *identity.Own, server string) err
 	return nil
 }
 
-// closableConn is a client's gRPC connection, with the client's Close method.
+// closableConn adds a Close method to the gRPC connection of an api.Client. Close closes the client.
 type closableConn struct {
 	grpc.ClientConnInterface
 	io.Closer
 }
 
-// useLogin fills in the login's certificate and addresses, unless the command has its own
-// certificate. For a coordinator on loopback, the login applies only if it came from there.
+// useLogin fills o with the certificate and the coordinator addresses that `millrace login` saved. It
+// does nothing if o already has a certificate. If --server is a loopback address that the login
+// doesn't list, it is probably another cluster, so the certificate is not used.
 func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	dir, err := loginFolder()
 	if err != nil || o.tls.Set() {
-		return nil // without a home folder, there is no login
+		return nil // there is no home folder to hold a login, or no login is needed
 	}
 	saved, err := os.ReadFile(filepath.Join(dir, loginServer))
 	if errors.Is(err, fs.ErrNotExist) {

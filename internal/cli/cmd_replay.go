@@ -42,7 +42,7 @@ person's job needs --trust.`
 // batchChoice selects the batch to replay.
 type batchChoice struct {
 	request *pb.GetBatchRequest
-	letter  int // the number of a dead letter, or 0
+	letter  int // the number of the dead letter to replay; 0 to replay a whole batch
 }
 
 func (a *app) replayCommand() *cobra.Command {
@@ -88,7 +88,7 @@ func (a *app) replayCommand() *cobra.Command {
 	return cmd
 }
 
-// placePattern matches FILE:FROM-TO and FROM-TO, as error messages print them.
+// placePattern matches a range of an input file as error messages print it: FILE:FROM-TO or FROM-TO.
 var placePattern = regexp.MustCompile(`^(?s:(.*):)?([0-9]{1,18})-([0-9]{1,18})$`)
 
 // parseBatch parses the arguments of replay: a job ID, and optionally a batch.
@@ -107,7 +107,7 @@ func parseBatch(args []string) (batchChoice, error) {
 		place := &pb.Place{File: rest[0]}
 		if parts := placePattern.FindStringSubmatch(rest[0]); parts != nil {
 			place.File = parts[1]
-			place.From, _ = strconv.ParseInt(parts[2], 10, 64) // the pattern allows only numbers that fit
+			place.From, _ = strconv.ParseInt(parts[2], 10, 64) // can't fail: placePattern allows at most 18 digits
 			place.To, _ = strconv.ParseInt(parts[3], 10, 64)
 			if place.From >= place.To {
 				return which, usage("the range from %d to %d is empty", place.From, place.To)
@@ -127,11 +127,11 @@ func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, o
 			return err
 		}
 		if !view.IsTruncated(letter) {
-			columns, err := a.columnsOf(ctx, conn, which.request.GetId())
+			layout, err := a.layoutOf(ctx, conn, which.request.GetId())
 			if err != nil {
 				return err
 			}
-			record := columns.record(api.LetterRecord(letter))
+			record := layout.record(api.LetterRecord(letter))
 			api.SetLetterRecord(letter, record)
 			letter.RecordBytes = int64(len(record))
 		}
@@ -177,8 +177,8 @@ func (a *app) printReplayed(ctx context.Context, o *pb.Outcome, parts []processo
 	return nil
 }
 
-// writeParts writes a batch's output. Bytes are copied unchanged, and records are formatted like
-// a result.
+// writeParts writes a batch's output to out. A part that holds raw bytes is copied unchanged. A part
+// that holds records is written in out's format, such as CSV or a table.
 func writeParts(ctx context.Context, parts []processor.Part, out *output.Writer) error {
 	records := out.Records()
 	for _, part := range parts {

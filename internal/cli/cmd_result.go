@@ -39,7 +39,8 @@ func (a *app) resultCommand() *cobra.Command {
 	})
 }
 
-// result waits for a job and writes its result. It prints a summary only if it had to wait.
+// result waits for a job to end, and writes its result. It also prints a summary, unless the job had
+// already ended when the command started.
 func (a *app) result(ctx context.Context, conn *connection, id string, o *reportOptions) error {
 	r, err := a.newReporter(ctx, conn, nil, o)
 	if err != nil {

@@ -53,7 +53,8 @@ func (a *app) retryCommand() *cobra.Command {
 	})
 }
 
-// printRetryStarted prints the answer of `retry --no-wait`.
+// printRetryStarted prints the output of `retry --no-wait`, which confirms that the retry has
+// started.
 func (a *app) printRetryStarted(summary *pb.Summary) error {
 	id, records := summary.GetJob().GetId(), summary.GetRetry().GetRecords()
 	switch {
@@ -71,7 +72,8 @@ func (a *app) printRetried(r *reporter) error {
 	switch {
 	case a.json:
 		return a.printJSONLine(r.summary)
-	case retry.GetRecords() == 0: // the job had failed or was cancelled, so it is reported like a new job
+	case retry.GetRecords() == 0:
+		// The retry continued a failed or cancelled job, so report it like a new job.
 		err := r.printOutcome()
 		if job.GetState() == pb.JobState_JOB_STATE_DONE && job.GetKept() && !r.options.quiet {
 			fmt.Fprintf(a.stderr, "for the result, run: millrace result %s [-o FILE]\n", job.GetId())

@@ -115,7 +115,7 @@ func (o *runOptions) finish() error {
 
 // newJob is the job that the command line of `run`, `submit` or `update` describes.
 type newJob struct {
-	*jobflags.Job // nil until parse
+	*jobflags.Job // nil until parse is called
 	flags         *jobflags.Flags
 	report        reportOptions
 }
@@ -139,8 +139,9 @@ func (j *newJob) parse(args []string) (err error) {
 	return nil
 }
 
-// reporterFor returns the reporter of a new job, with its output open. It warns about likely
-// mistakes, because such a job may succeed with a wrong result.
+// reporterFor creates the reporter for a new job, and opens the destination of the job's result. It
+// also prints warnings about likely mistakes in the job, which could otherwise succeed with a wrong
+// result.
 func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*reporter, error) {
 	r, err := a.newReporter(ctx, conn, job.Spec, &job.report)
 	if err != nil {
@@ -180,14 +181,15 @@ func limitProcessMemory(spec *pb.JobSpec, memoryBytes int64) {
 	early.DelayCollection()
 }
 
-// minGoMemory is the lowest limit for Go's heap. With less, the process would mostly collect garbage.
+// minGoMemory is the lowest memory limit, in bytes, that is set for the Go runtime. With a lower
+// limit, the process would spend most of its time on garbage collection.
 const minGoMemory = 128 << 20
 
-// goMemory returns the soft limit for Go's heap, as a share of the worker's memory.
+// goMemory returns the soft memory limit for the Go runtime, given the job's total memory in bytes.
 //
-// DuckDB allocates outside of Go's heap, and Go only passes a query's data through small buffers.
-// So Go gets a quarter if the job has queries, and half if it has Go functions too. Without queries,
-// Go gets all of the memory.
+// SQL queries need little of Go's heap, because DuckDB allocates its memory outside of it. So Go gets
+// a quarter of the total if the job has queries, and half if it has both queries and Go functions.
+// Without queries, Go gets all of it.
 func goMemory(spec *pb.JobSpec, memory int64) int64 {
 	var queries, functions bool
 	for _, stage := range api.Stages(spec) {

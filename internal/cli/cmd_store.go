@@ -56,13 +56,14 @@ func (a *app) storeCommand() *cobra.Command {
 	return cmd
 }
 
-// storeSubcommand returns a command that opens the store in its argument, and calls run with it.
+// storeSubcommand returns a command whose only argument is a store's folder or URL. The command opens
+// that store with openStore, and passes it to run.
 func storeSubcommand(openStore func(context.Context, string) (store.Store, error), run func(context.Context, store.Store) error) *cobra.Command {
 	return &cobra.Command{
 		Args: exactlyOne("which store? Give the coordinator's --store folder or URL"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if _, err := os.Stat(args[0]); err != nil && !strings.Contains(args[0], "://") {
-				return failed(err) // open.Store would create the folder
+				return failed(err) // fail here, because opening the store would create the missing folder
 			}
 			s, err := openStore(cmd.Context(), args[0])
 			if err != nil {
@@ -74,7 +75,8 @@ func storeSubcommand(openStore func(context.Context, string) (store.Store, error
 	}
 }
 
-// checkStore checks the coordinator's objects, and the jobs that `run --store` keeps.
+// checkStore looks for damaged and missing objects in a store, and prints a report. It covers both a
+// coordinator's data and the jobs that `millrace run --store` saved.
 func (a *app) checkStore(ctx context.Context, s store.Store) error {
 	report, err := coordinator.Check(ctx, s)
 	if err != nil {
@@ -98,7 +100,8 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 	return err
 }
 
-// checkRuns checks the jobs and records under store.RunsPrefix. It returns the number of jobs.
+// checkRuns looks for damage in the data that `millrace run --store` saved under store.RunsPrefix. It
+// returns the number of jobs there, and the problems that it found.
 func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Finding, _ error) {
 	checked := ""
 	for object, err := range s.List(ctx, store.RunsPrefix, "") {
@@ -178,8 +181,9 @@ func (a *app) printStoreReport(r log.Report, runs int) error {
 	return a.print("%s: %s\n", strings.Join(checked, "; "), verdict)
 }
 
-// prepareRestored renames the log of a restored backup. Renaming changes the job IDs, so it refuses
-// a log whose coordinator still runs, unless force is set. It never changes an unreadable log.
+// prepareRestored gives the job log in a restored backup a new name, which changes all job IDs. If
+// the coordinator that wrote the log is still running, s may be the live store rather than a backup.
+// In that case it fails unless force is set. It always fails if the log is unreadable.
 func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) error {
 	report, err := coordinator.CheckLog(ctx, s)
 	if err != nil {

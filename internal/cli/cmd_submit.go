@@ -56,8 +56,8 @@ const submitExample = `  # Count requests by status, and wait for the result
   # Show the plan without running the job
   millrace submit --explain --sql 'SELECT median(x) FROM input' '/data/*.csv'`
 
-// submitGroups returns the flag groups of `run`, with a cluster's flags in place of slots and
-// memory.
+// submitGroups returns the sections of flags in `submit --help`. It takes the sections of `run`,
+// removes the flags for local jobs, such as --slots, and adds the flags for clusters.
 func submitGroups() []flagGroup {
 	groups := []flagGroup{
 		{"Submit the job", []string{"wait", "upload", "keep", "key", "cancel-on-interrupt"}},
@@ -91,7 +91,7 @@ func (a *app) addClusterJobFlags(cmd *cobra.Command) (*newJob, *submitOptions) {
 	return job, addSubmitFlags(cmd)
 }
 
-// submitOptions are the flags that describe the submission, and not the job.
+// submitOptions are the flags that say how to submit a job, such as --wait and --server.
 type submitOptions struct {
 	runner.Submission
 	client *clientOptions
@@ -140,7 +140,8 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 			return err
 		}
 		defer r.close()
-		if formatIsOpen && r.out.Format != "" { // `result` can later convert Arrow to any format
+		if formatIsOpen && r.out.Format != "" {
+			// Store the result as Arrow, which `millrace result` can later convert to any format.
 			output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
 		}
 		err = r.finish(runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()), r.printOutcome)

@@ -93,7 +93,8 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	return a.print("%s\n", token)
 }
 
-// signToken asks a coordinator for the token, or signs it with the key in --ca.
+// signToken returns a new token, signed by a coordinator. With --ca, it signs the token locally
+// instead, with the certificate authority's key in that folder.
 func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err error) {
 	if o.ca != "" {
 		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Valid: o.valid}
@@ -118,7 +119,8 @@ func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err
 	return token, err
 }
 
-// gossipKeys returns the gossip keys for workers, or nil if gossip is not encrypted.
+// gossipKeys reads the gossip encryption keys to include in a worker's token. It returns nil if
+// --gossip-key-file is not set and the --ca folder has no gossip.key.
 func (o *tokenOptions) gossipKeys() ([]byte, error) {
 	if o.gossipKeyFile != "" {
 		return os.ReadFile(o.gossipKeyFile)
@@ -130,8 +132,8 @@ func (o *tokenOptions) gossipKeys() ([]byte, error) {
 	return keys, err
 }
 
-// readToken takes a token, or the name of a file that holds one, and returns the token. A file
-// keeps the token out of the process list.
+// readToken returns the token that arg gives. arg is either the token itself, or the name of a file
+// that holds it. Using a file hides the token from ps.
 func readToken(arg string) (string, error) {
 	if arg == "" || strings.HasPrefix(arg, identity.TokenPrefix) {
 		return arg, nil

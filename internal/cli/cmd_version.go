@@ -12,11 +12,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// Version is the release that this code is, or will become. scripts/release reads it.
+// Version is Millrace's version number. Between releases, it is the number of the next release.
+// scripts/release reads this constant.
 const Version = "0.1.0"
 
-// releaseCommit is set by scripts/release, through the linker. If it is empty, the commit comes from
-// Go's build information.
+// releaseCommit is the Git commit of a release build. scripts/release sets it with a linker flag. If
+// it is empty, `millrace version` takes the commit from Go's build information.
 var releaseCommit string
 
 const modulePath = "github.com/millrace/millrace"
@@ -40,8 +41,10 @@ func (a *app) printVersion() error {
 	return a.print("%s\n", v)
 }
 
-// sourceOf returns Millrace's commit if the binary was built from a clone, or its module version if
-// the go command downloaded it. In another module's binary, the commit is not Millrace's.
+// sourceOf identifies the Millrace source code in this binary. It returns the Git commit if the
+// binary was built in a clone of Millrace, and the module version if the go command downloaded
+// Millrace. If another module imports Millrace, commit is empty, because Go records only the main
+// module's commit.
 func sourceOf(build *debug.BuildInfo) (commit, module string) {
 	if build.Main.Path != modulePath {
 		if i := slices.IndexFunc(build.Deps, func(m *debug.Module) bool { return m.Path == modulePath }); i >= 0 {

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/web"
 )
 
-// defaultWeb is the default of --page.
+// defaultWeb is the address of the web page if --page is not set.
 const defaultWeb = "127.0.0.1:7480"
 
 func (a *app) webCommand() *cobra.Command {
@@ -42,7 +42,7 @@ with the key in the printed address.`,
 	return cmd
 }
 
-// serveWeb serves the page until ctx ends.
+// serveWeb serves the web page about jobs and workers at the address listen, until ctx is cancelled.
 func (a *app) serveWeb(ctx context.Context, conn *connection, listen string) error {
 	at, err := net.Listen("tcp", listen)
 	if err != nil {

@@ -82,8 +82,8 @@ func (a *app) workerCommand() *cobra.Command {
 	return cmd
 }
 
-// addWorkerFlags adds a worker's flags, and returns the configuration that they set.
-// workerConfig completes it.
+// addWorkerFlags adds a worker's flags to cmd, and returns the configuration that the flags write to.
+// After the flags are parsed, call workerConfig to fill in the remaining fields.
 func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	c := &server.Config{
 		DrainWithin: session.DefaultDrain, TempBytes: agent.DefaultTempBytes,
@@ -120,7 +120,8 @@ func checkLabel(name, v string) error {
 	return nil
 }
 
-// workerConfig fills in the defaults, and the fields that no flag sets.
+// workerConfig completes a worker's configuration after the flags are parsed. It fills in defaults,
+// and sets the fields that have no flag.
 func (a *app) workerConfig(c *server.Config) error {
 	if len(c.Join) == 0 && c.Token == "" {
 		c.Join = []string{defaultGossip}
@@ -158,7 +159,7 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 	}
 	duckdb.SetCeiling(c.MemoryBytes)
 	if os.Getenv("GOMEMLIMIT") == "" {
-		debug.SetMemoryLimit(max(c.MemoryBytes/2, minGoMemory)) // the rest is for queries
+		debug.SetMemoryLimit(max(c.MemoryBytes/2, minGoMemory)) // the other half is for DuckDB
 		if os.Getenv("GOGC") == "" {
 			debug.SetGCPercent(workerGC)
 		}
@@ -168,7 +169,7 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 	if err != nil {
 		return startError(ctx, err)
 	}
-	err = a.printFacts([]fact{{"name", s.Name()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
+	err = a.printStartupValues([]startupValue{{"name", s.Name()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
 	if err != nil {
 		return failed(err)
 	}
@@ -180,8 +181,8 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 	return nil
 }
 
-// stopError returns the error for a worker that stopped early: the exit status of the signal if
-// one cancelled ctx, and otherwise err.
+// stopError returns the error for a worker that stopped without finishing a drain. If a signal
+// cancelled ctx, the error has that signal's exit status. Otherwise it is err with status 1.
 func (a *app) stopError(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, nil}
@@ -192,8 +193,9 @@ func (a *app) stopError(ctx context.Context, err error) error {
 	return failed(err)
 }
 
-// startError returns the error for a process that could not start. It blames the settings, unless
-// the cause is a signal or the network.
+// startError adds an exit status to the error of a coordinator or worker that could not start. A
+// signal gives that signal's status, and a network error gives status 1. Any other error is assumed
+// to come from an invalid setting, and gives status 2.
 func startError(ctx context.Context, err error) error {
 	var network *net.OpError
 	var names *net.DNSError
@@ -208,6 +210,7 @@ func startError(ctx context.Context, err error) error {
 	return &exitError{statusUsage, err}
 }
 
-// workerGC is the GOGC value of a cluster's worker. It is higher than for `run`, because a worker has
-// more memory to itself.
+// workerGC is the garbage collection target (GOGC) of `millrace worker`. It is higher than in
+// `millrace run`, because a dedicated worker can afford more memory in exchange for fewer
+// collections.
 const workerGC = 400

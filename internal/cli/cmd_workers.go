@@ -48,13 +48,13 @@ func (a *app) printWorkers(response workersResponse) error {
 	return a.printTable(view.WorkerTable(response.GetWorkers()))
 }
 
-// workersResponse is the response of a call that changes workers.
+// workersResponse is any response of the coordinator that contains a list of workers.
 type workersResponse interface {
 	proto.Message
 	GetWorkers() []*pb.Worker
 }
 
-// workerAction changes the selected workers.
+// workerAction applies an operation, such as drain or cordon, to the workers that match a selector.
 type workerAction func(context.Context, *connection, *pb.WorkerSelector) (workersResponse, error)
 
 // selectorCommand builds a command that selects workers by name or label, applies an action to

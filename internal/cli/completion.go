@@ -17,20 +17,23 @@ import (
 )
 
 const (
-	// completeWithin is the longest that a shell waits for the coordinator.
+	// completeWithin is how long tab completion waits for the coordinator's answer.
 	completeWithin = 2 * time.Second
-	// maxCompletions is the most names that a shell gets.
+	// maxCompletions is the maximum number of names that tab completion offers.
 	maxCompletions = 200
 )
 
-// shellSafe matches the names that are offered. A worker chooses its own name. Bash inserts the common
-// start of several names without quotes, and evaluates the line at the next Tab.
+// shellSafe matches the names that are safe to offer in tab completion. Names are untrusted: a worker
+// chooses its own, for example. Bash inserts the common prefix of several names without quoting it,
+// and evaluates the line at the next Tab, so a name with shell syntax could run a command.
 var shellSafe = regexp.MustCompile(`^[\pL\pN][\pL\pN._@:+-]*$`)
 
-// nameSource asks a coordinator for names, each with a description.
+// nameSource asks a coordinator for the candidates of tab completion, such as job IDs or worker
+// names. Each candidate comes with a description.
 type nameSource func(context.Context, *connection) ([]cobra.Completion, error)
 
-// jobFilters select the jobs that a command offers. Other commands offer all jobs.
+// jobFilters maps a command's name to a filter for the job IDs that tab completion offers. Commands
+// without an entry offer all jobs.
 var jobFilters = map[string]func(*pb.Job) bool{
 	"cancel": isLive,
 	"pause":  func(job *pb.Job) bool { return isLive(job) && !job.GetPaused() },
@@ -41,8 +44,9 @@ var jobFilters = map[string]func(*pb.Job) bool{
 
 func isLive(job *pb.Job) bool { return !api.Ended(job.GetState()) }
 
-// addCompletions makes shells complete the arguments of a command and of its subcommands. The first
-// argument in a command's usage line decides what is offered.
+// addCompletions sets up tab completion for the arguments of cmd and its subcommands. The first
+// placeholder in a command's usage line selects the candidates: job IDs for ID, and worker names for
+// NAME.
 func (a *app) addCompletions(cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
 		a.addCompletions(sub)
@@ -72,8 +76,9 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 	}
 }
 
-// completeNames returns the safe names that start with the typed text and are not among the
-// arguments yet. It returns none after an error, because a message would garble the command line.
+// completeNames returns the names from source that start with the typed text. It leaves out names
+// that are already in args, and names that don't match shellSafe. Errors are ignored, because
+// printing one would garble the line that the user is typing.
 func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
 	const directive = cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveKeepOrder
 	names, err := a.fetchNames(cmd, source)
@@ -87,12 +92,13 @@ func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string
 	return names[:min(len(names), maxCompletions)], directive
 }
 
-// fetchNames asks the coordinator that the command itself would use.
+// fetchNames connects to a coordinator, and returns the names that source gets from it. It loads
+// cmd's settings first, so it reaches the same coordinator as running cmd would.
 func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Completion, error) {
 	if err := a.loadSettings(cmd); err != nil {
 		return nil, err
 	}
-	a.level = slog.LevelError // the renewal of a login may log warnings
+	a.level = slog.LevelError // hide any warnings from renewing the login's certificate
 	ctx, cancel := context.WithTimeout(cmd.Context(), completeWithin)
 	defer cancel()
 	conn, err := a.connect(ctx, clientOptionsOf(cmd))
@@ -103,7 +109,8 @@ func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Complet
 	return source(ctx, conn)
 }
 
-// jobIDs offers the jobs that pass a filter, newest first, each after a prefix. A nil filter passes all.
+// jobIDs returns a nameSource for the IDs of the jobs that match filter, newest first. It puts prefix
+// before each ID. A nil filter matches all jobs.
 func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
 	return func(ctx context.Context, conn *connection) (ids []cobra.Completion, err error) {
 		jobs, err := conn.AllowStale().List(ctx, maxListed)
@@ -132,7 +139,8 @@ func bannedNames(ctx context.Context, conn *connection) ([]cobra.Completion, err
 	return names, err
 }
 
-// described joins a name and its description. Other people chose both, so control characters are removed.
+// described returns a candidate for tab completion with its description. Both texts may come from
+// other users, so it replaces control characters.
 func described(name, description string) cobra.Completion {
 	return cobra.CompletionWithDesc(view.Plain(name), view.Plain(strings.TrimSpace(description)))
 }

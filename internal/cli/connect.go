@@ -44,7 +44,7 @@ func addClientFlags(cmd *cobra.Command) *clientOptions {
 	return o
 }
 
-// clientOptionsOf reads the values of a command's clientFlags.
+// clientOptionsOf returns the current values of cmd's --server, --pki and --tls-* flags.
 func clientOptionsOf(cmd *cobra.Command) *clientOptions {
 	flag := func(name string) string { return cmd.Flag(name).Value.String() }
 	return &clientOptions{server: flag("server"), pki: flag("pki"), tls: identity.Files{Cert: flag("tls-cert"), Key: flag("tls-key"), CA: flag("tls-ca")}}
@@ -55,15 +55,15 @@ func addServerFlag(f settings.Flags, o *clientOptions) {
 		"coordinator addresses, separated by commas; the port defaults to 7400")
 }
 
-// connection is a client of the coordinators, with the addresses and the certificate that it uses.
+// connection is an API client, together with its coordinator addresses and its TLS files.
 type connection struct {
 	*api.Client
 	server string
 	tls    identity.Files
 }
 
-// isForeign reports whether another person submitted a job. Without certificates, all callers
-// count as one person.
+// isForeign reports whether the job belongs to a different user than the one in conn's certificate.
+// Without TLS, users are not authenticated, so it returns false.
 func (conn *connection) isForeign(job *pb.Job) bool {
 	if !conn.tls.Set() {
 		return false
@@ -72,7 +72,8 @@ func (conn *connection) isForeign(job *pb.Job) bool {
 	return err != nil || keeper.Name() != job.GetUser()
 }
 
-// connect creates a connection. It sends nothing, unless the login's certificate is due for renewal.
+// connect creates a client for the coordinators in o. It normally makes no network call. The
+// exception is when the certificate from `millrace login` is due for renewal.
 func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error) {
 	if o.pki != "" {
 		if err := usePKI(o.pki, identity.Operator, &o.tls); err != nil {
@@ -141,7 +142,8 @@ func serverAddress(text string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
-// callError adds an exit status to the error of a call, and advice if no coordinator answered.
+// callError adds an exit status to the error of a request to the coordinator. If no coordinator
+// answered, it also adds advice on what to check.
 func (conn *connection) callError(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, context.Cause(ctx)}
@@ -180,7 +182,8 @@ func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*con
 	return do(conn)
 }
 
-// connected adds the client flags to a command, and makes it call do with a connection.
+// connected sets up a command that talks to a coordinator. It adds the flags in clientFlags to cmd,
+// and sets cmd.RunE to connect and then call do. It returns cmd.
 func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
 	o := addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

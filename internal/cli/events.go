@@ -18,21 +18,23 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// eventLog is the file of --events. It belongs to the whole invocation and not to the runner,
-// because it must get an end event even if the command fails before or after the runner.
+// eventLog writes a job's events to the file that --events names. The last line is always an end
+// event, which holds the outcome. The app owns the eventLog, so that it can write that line even if
+// the command fails before the job starts or after the job ends.
 type eventLog struct {
 	path   string // empty without --events
 	opened bool   // openEvents was called, even if it failed
 
 	mu      sync.Mutex
-	file    *flagFile   // nil until it is open, and after the end
-	summary *pb.Summary // for the end event: the runner's summary, or until then the last progress
-	err     error       // the first write error; later events are dropped, except for the end
+	file    *flagFile   // nil before openEvents, and again after the end event
+	summary *pb.Summary // the end event's content; holds the latest progress until the job ends
+	err     error       // the first write error; after it, only the end event is written
 }
 
 var eventsRule = earlierOutput("events", func(e *pb.Event) bool { return e.GetTime() != nil && e.GetKind() != nil })
 
-// openEvents opens the file of --events, if the flag is set. Only the first call has an effect.
+// openEvents opens the file that --events names, if that flag is set. Only the first call has an
+// effect.
 func (a *app) openEvents(ctx context.Context, files commandFiles) error {
 	if a.events.opened {
 		return nil
@@ -45,17 +47,19 @@ func (a *app) openEvents(ctx context.Context, files commandFiles) error {
 	return err
 }
 
-// endEvents writes the end event of a command that has returned err. It returns the command's error.
+// endEvents writes the last event to the --events file, after cmd has finished with the error err. It
+// returns err or, if err is nil, any error from writing the events.
 func (a *app) endEvents(ctx context.Context, cmd *cobra.Command, err error) error {
 	if err != nil && a.events.path != "" {
-		// The job may be unknown, so every argument counts as an input.
+		// The command may have failed before it parsed the job. Treat every argument as an input
+		// file, so that the events can't overwrite one.
 		files := commandFiles{&pb.JobSpec{Source: &pb.Source{Files: cmd.Flags().Args()}}, map[string]string{}}
 		for _, name := range []string{eventsFlag, statsFlag, deadLettersFlag, outputFlag} {
 			if flag := cmd.Flags().Lookup(name); flag != nil {
 				files.outputs[name] = flag.Value.String()
 			}
 		}
-		_ = a.openEvents(ctx, files) // err is the more important error
+		_ = a.openEvents(ctx, files) // ignored: the command's own error matters more
 	}
 	if writeErr := a.events.end(err); writeErr != nil && !isClosedPipe(writeErr) {
 		return cmp.Or(err, failed(fmt.Errorf("write the events: %w", writeErr)))
@@ -63,7 +67,8 @@ func (a *app) endEvents(ctx context.Context, cmd *cobra.Command, err error) erro
 	return err
 }
 
-// write writes an event as one line. It holds an end event back until end is called.
+// write appends an event to the file as one line of JSON. An end event is only saved in l.summary:
+// the method end writes it later, with the command's final error.
 func (l *eventLog) write(event *pb.Event) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -79,7 +84,8 @@ func (l *eventLog) write(event *pb.Event) {
 	}
 }
 
-// end writes the end event with the command's error, and closes the file. Later calls do nothing.
+// end writes the last event, which holds the job's summary and err, and closes the file. Later calls
+// do nothing.
 func (l *eventLog) end(err error) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -92,10 +98,12 @@ func (l *eventLog) end(err error) error {
 	return cmp.Or(l.err, view.WriteJSONLine(file, end), file.Close())
 }
 
-// exitTimeout is how long a blocked reader of the events can delay the exit on a second signal.
+// exitTimeout limits how long the process waits to write its last event when a second signal forces
+// it to exit. The write can block if --events names a pipe that is full.
 const exitTimeout = time.Second
 
-// endBeforeExit writes the end event when the process is about to exit without returning.
+// endBeforeExit writes the last event just before a signal makes the process call os.Exit. It gives
+// up after exitTimeout.
 func (l *eventLog) endBeforeExit(signal interrupted) {
 	written := make(chan error, 1)
 	go func() { written <- l.end(&exitError{signal.status(), signal}) }()
@@ -105,18 +113,21 @@ func (l *eventLog) endBeforeExit(signal interrupted) {
 	}
 }
 
-// withError returns a copy of a summary that has the command's error in place of the runner's. The
-// summary may be nil. An error without a message leaves the summary unchanged.
+// withError returns a copy of summary with its error fields set from err. A nil summary counts as
+// empty. The fields stay unchanged if err is nil, or holds only an exit status.
 func withError(summary *pb.Summary, err error) *pb.Summary {
 	summary = proto.CloneOf(cmp.Or(summary, &pb.Summary{}))
 	exit, hasStatus := errors.AsType[*exitError](err)
 	switch {
 	case err == nil || hasStatus && exit.err == nil:
-	case !hasStatus && summary.GetJob() == nil, hasStatus && exit.status == statusUsage: // cobra's errors have no status
+	case !hasStatus && summary.GetJob() == nil, hasStatus && exit.status == statusUsage:
+		// The command line was invalid. Cobra reports that with a plain error, before a job exists.
 		runner.SetError(summary, api.Invalid, err)
 	case hasStatus && exit.status > statusSignal:
 		runner.SetError(summary, api.Cancelled, err)
-	default: // the runner's code is more exact, because rewording an error may lose it
+	default:
+		// Keep the summary's error code if it has one: err may have lost its code when it was
+		// reworded.
 		code := summary.GetErrorCode()
 		runner.SetError(summary, api.CodeOf(err), err)
 		summary.ErrorCode = cmp.Or(code, summary.GetErrorCode())

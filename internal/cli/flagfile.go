@@ -23,31 +23,35 @@ import (
 	"github.com/millrace/millrace/internal/runner"
 )
 
-// No flag overwrites a file that holds something else. A flag such as --stats looks like a switch,
-// so in `--stats *.csv` it takes the first input file as its value.
+// The code in this file keeps flags such as --stats and --events from overwriting the user's data.
+// The mistake is easy to make: --stats looks like an on/off flag, but in `--stats *.csv` it takes the
+// first input file as its value.
 
 // commandFiles lists the files that one command reads and writes.
 type commandFiles struct {
-	spec    *pb.JobSpec       // names the inputs; nil if they are unknown
+	spec    *pb.JobSpec       // the job, which lists the input files; nil if unknown
 	outputs map[string]string // the paths to write, by flag name; a path may be empty
 }
 
-// contentRule says which existing content a flag may replace. An empty file can always be replaced.
+// contentRule decides whether a flag such as --stats may overwrite an existing file, based on the
+// file's content. An empty file can always be overwritten.
 type contentRule struct {
 	replaceable func(io.Reader) bool
 	// refusal completes the message "FILE already exists ...".
 	refusal string
 }
 
-// flagFile is a file that a flag names, open for writing. Its old content stays until the first write.
+// flagFile is an output file that a flag such as --stats names. It is open for writing, but keeps its
+// old content until the first write.
 type flagFile struct {
 	file    *os.File
 	created bool // the file didn't exist before
 	stale   bool // nothing was written yet, and the first write must truncate the file
 }
 
-// openFlagFile opens the file that a flag names. It returns nil if the flag is not set. It refuses
-// an input, the file of another flag, and a file whose content the rule doesn't allow to replace.
+// openFlagFile opens the file that a flag names, for writing. It returns nil if the flag is not set.
+// It fails if the job reads the file, if another flag names the same file, or if rule forbids
+// overwriting the file's content.
 func (a *app) openFlagFile(ctx context.Context, files commandFiles, flag string, rule contentRule) (*flagFile, error) {
 	path := files.outputs[flag]
 	if path == "" {
@@ -57,7 +61,8 @@ func (a *app) openFlagFile(ctx context.Context, files commandFiles, flag string,
 	if err != nil {
 		return nil, usage("--%s: %v", flag, err)
 	}
-	// The checks follow the creation, because an input pattern may match the new file.
+	// Check the path only after creating the file, because a pattern in the job's input may match the
+	// new file.
 	err = a.checkOutputPath(ctx, files, flag)
 	if err == nil && f.stale && !rule.allows(path) {
 		err = usage("--%s: %s already exists%s", flag, path, rule.refusal)
@@ -96,15 +101,17 @@ func descriptorOf(path string) (int, bool) {
 	return fd, ok && err == nil
 }
 
-// inheritedFile duplicates a descriptor that the parent process has passed. Opening its path
-// instead would fail for a socket, and would lose the position in a file.
+// inheritedFile returns a duplicate of fd, a file descriptor inherited from the parent process.
+// Opening /dev/fd/N by its path instead would fail for a socket, and would lose the offset in a
+// regular file.
 func inheritedFile(fd int, path string) (*os.File, error) {
-	// Go opens its own descriptors with FD_CLOEXEC, and an inherited one can't have that flag.
+	// Accept only inherited descriptors. They never have FD_CLOEXEC set, whereas the descriptors that
+	// Go opens always do.
 	if flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFD, 0); err != nil || flags&unix.FD_CLOEXEC != 0 {
 		return nil, fmt.Errorf("%s is not open, or another flag uses it: redirect it, as in %d>FILE", path, fd)
 	}
 	if fd > unix.Stderr {
-		unix.CloseOnExec(fd) // the job's programs must not keep a pipe open
+		unix.CloseOnExec(fd) // child processes must not inherit fd, or they would keep a pipe open
 	}
 	duplicate, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
@@ -113,11 +120,12 @@ func inheritedFile(fd int, path string) (*os.File, error) {
 	return os.NewFile(uintptr(duplicate), path), nil
 }
 
-// checkOutputPath fails if a flag's file is an input, or if another flag names it too.
+// checkOutputPath returns an error if the file that flag names is also an input of the job, or the
+// output of another flag.
 func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag string) error {
 	path := files.outputs[flag]
 	info, err := os.Stat(path)
-	if err != nil || info.Mode()&fs.ModeCharDevice != 0 { // a terminal or /dev/null can be shared
+	if err != nil || info.Mode()&fs.ModeCharDevice != 0 { // several flags may write to a terminal or /dev/null
 		return nil
 	}
 	for otherFlag, other := range files.outputs {
@@ -143,7 +151,8 @@ func (a *app) isInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo) b
 	}
 	includes := func(s *pb.Source) bool {
 		return slices.ContainsFunc(s.GetFiles(), func(pattern string) bool {
-			// Each pattern is listed alone, because one that fails would hide the others. The job reports it.
+			// Expand each pattern separately, so that an invalid one doesn't hide the matches of the
+			// others. Errors are ignored here, because the job reports them when it starts.
 			found, _ := source.ListNames(ctx, &pb.Source{Folder: s.GetFolder(), Files: []string{pattern}}, source.Options{})
 			return slices.ContainsFunc(found, func(f *pb.Fragment) bool { return isSameFile(f.GetPath(), file) })
 		})
@@ -164,13 +173,16 @@ func (rule contentRule) allows(path string) bool {
 	return rule.replaceable(file)
 }
 
-// maxMessageJSON limits how much of a file is read to recognize it. The largest message is a dead
-// letter with 1 MiB of escaped characters.
+// maxMessageJSON is the maximum number of bytes that earlierOutput reads to decode a file's first
+// JSON message. It leaves room for the largest message: a dead letter whose 1 MiB record needs
+// escaping throughout.
 const maxMessageJSON = 16 << 20
 
-// earlierOutput returns the rule for a flag that writes messages of type M as JSON. The flag may
-// replace a file that starts with such a message. isComplete rejects objects such as {}, which fit
-// every type. name describes the messages.
+// earlierOutput returns a contentRule that lets a flag overwrite its own output from an earlier run.
+// It recognizes that output by the first JSON value, which must be a message of type M.
+//
+// isComplete checks that the message has its essential fields, because {} is valid for every type.
+// name is what the error message calls the output, such as "statistics".
 func earlierOutput[M any, P interface {
 	*M
 	proto.Message
@@ -193,7 +205,7 @@ func (f *flagFile) discardOld() error {
 	return f.file.Truncate(0)
 }
 
-// Write writes to the file, in place of its old content.
+// Write writes p to the file. The first call discards the file's old content.
 func (f *flagFile) Write(p []byte) (int, error) {
 	if err := f.discardOld(); err != nil {
 		return 0, err
@@ -201,7 +213,8 @@ func (f *flagFile) Write(p []byte) (int, error) {
 	return f.file.Write(p)
 }
 
-// Close closes the file, and removes it if it was created but never written. It accepts nil.
+// Close closes the file. If this command created the file and never wrote to it, Close also removes
+// it. f may be nil.
 func (f *flagFile) Close() error {
 	if f == nil {
 		return nil

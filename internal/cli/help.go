@@ -20,10 +20,11 @@ type flagGroup struct {
 	flags []string
 }
 
-// otherLimits is a placeholder in a group. It expands to the limit flags that no group names.
+// otherLimits is a placeholder for use in flagGroup.flags. It stands for the flags that set a job's
+// limits.* fields, except those that some group already lists by name.
 const otherLimits = "limits.*"
 
-// runGroups are the flags of `run` by task, the most used first.
+// runGroups are the sections of flags in `run --help`. The most commonly used sections come first.
 var runGroups = []flagGroup{
 	{"Process the input", append(jobflags.Processors, "table", "table-option")},
 	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single"}},
@@ -39,13 +40,13 @@ var runGroups = []flagGroup{
 		"csv-null", "csv-null-padding", "csv-decimal", "csv-thousands", "csv-date-format", "csv-timestamp-format", "csv-strict"}},
 }
 
-// usageTemplate returns cobra's template, changed to wrap the descriptions of flags.
+// usageTemplate returns cobra's usage template, changed to wrap flag descriptions at helpWidth.
 func usageTemplate(cmd *cobra.Command) string {
 	wrapped := fmt.Sprintf("FlagUsagesWrapped %d", helpWidth)
 	return strings.ReplaceAll(cmd.UsageTemplate(), "FlagUsages ", wrapped+" ")
 }
 
-// groupFlags makes a command show its flags in groups.
+// groupFlags makes cmd's help list its flags in the given sections.
 func groupFlags(cmd *cobra.Command, groups []flagGroup) {
 	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
 		to := cmd.OutOrStderr()
@@ -60,7 +61,8 @@ func groupFlags(cmd *cobra.Command, groups []flagGroup) {
 	})
 }
 
-// names returns the group's flags, with otherLimits expanded.
+// names returns the names of the group's flags. It replaces the placeholder otherLimits with the
+// flags that it stands for.
 func (g flagGroup) names(all []flagGroup) []string {
 	at := slices.Index(g.flags, otherLimits)
 	if at < 0 {

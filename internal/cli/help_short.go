@@ -10,13 +10,14 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// maxShortHelp is the most lines that -h prints. A full help that fits is printed as it is.
+// maxShortHelp is the maximum number of lines that -h prints. If a command's full help is no longer
+// than this, -h prints the full help.
 const maxShortHelp = 42
 
-// commonFlag is a flag that -h shows, with a description that fits on its line.
+// commonFlag is a flag's name and its one-line description in the short help (-h).
 type commonFlag struct{ name, usage string }
 
-// jobFlagsInBrief are the common flags of run and submit.
+// jobFlagsInBrief are the flags that both `run -h` and `submit -h` show.
 var jobFlagsInBrief = []commonFlag{
 	{"sql", "run a DuckDB query over the table input"},
 	{"command", "run a program for each file or batch"},
@@ -36,8 +37,8 @@ var (
 	configInBrief = commonFlag{"config", "read settings from this file"}
 )
 
-// commonFlags has the flags that -h shows, by command. A command that is not listed shows all of
-// its own flags, but none of those for certificates.
+// commonFlags maps a command to the flags that its short help (-h) shows. A command without an entry
+// shows all of its own flags, except --pki and --tls-*.
 var commonFlags = map[string][]commonFlag{
 	"millrace run": slices.Concat(jobFlagsInBrief, []commonFlag{
 		{"slots", "run this many batches at once"},
@@ -87,8 +88,8 @@ var commonCommands = []string{
 	"run", "check", "coordinator", "worker", "submit", "list", "get", "watch", "result", "logs", "retry", "cancel", "workers", "top",
 }
 
-// addShortHelp makes -h print a short help for every command whose full help is long. Cobra has
-// one flag for -h and --help, so the arguments decide.
+// addShortHelp makes -h print a short help for every command whose full help is long. Cobra treats -h
+// and --help as the same flag, so the raw arguments are searched to tell them apart.
 func addShortHelp(root *cobra.Command) {
 	full := root.HelpFunc()
 	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
@@ -101,7 +102,8 @@ func addShortHelp(root *cobra.Command) {
 	})
 }
 
-// shortHelp returns a command's common flags, or the common commands, after as many examples as fit.
+// shortHelp returns the text for -h: the usage, the examples that fit in maxShortHelp lines, and the
+// common flags. For the root command, it lists the common commands instead of flags.
 func shortHelp(cmd *cobra.Command) string {
 	var line, tail string
 	if cmd.HasParent() {
@@ -140,13 +142,15 @@ func briefFlags(cmd *cobra.Command) string {
 	return set.FlagUsagesWrapped(helpWidth)
 }
 
-// describe returns a copy of a flag with the short description, and without a default.
+// describe returns a copy of f for the short help. The copy has c's one-line description, and shows
+// no default value.
 func (c commonFlag) describe(f *pflag.Flag) *pflag.Flag {
 	kind, _ := pflag.UnquoteUsage(f)
 	return &pflag.Flag{Name: f.Name, Shorthand: f.Shorthand, Usage: c.usage, Value: placeholderValue(kind)}
 }
 
-// placeholderValue is a flag's value that only has a name for the help, such as "file".
+// placeholderValue is a pflag.Value that is used only for printing help. Its text is the word that
+// follows the flag's name, such as "file" in "--output file".
 type placeholderValue string
 
 func (placeholderValue) String() string   { return "" }

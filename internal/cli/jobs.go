@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// jobAction changes one job and prints the outcome.
+// jobAction applies an operation, such as pause or cancel, to one job and prints the outcome.
 type jobAction func(ctx context.Context, conn *connection, id string) error
 
 // jobCommand builds a command that takes job IDs and applies an action to each job.
@@ -41,7 +41,8 @@ func eachJob(ctx context.Context, conn *connection, ids []string, action jobActi
 	return &exitError{status, errors.Join(errs...)}
 }
 
-// printJobState takes the results of a call that changes a job, and prints the job's new state.
+// printJobState prints a job's ID and state, or returns err if it is not nil. Its parameters match
+// the results of calls such as conn.Pause, so it can wrap them directly.
 func (a *app) printJobState(job *pb.Job, err error) error {
 	switch {
 	case err != nil:

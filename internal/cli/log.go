@@ -16,7 +16,7 @@ var (
 	logFormats = []string{"text", "json"}
 )
 
-// setLevel applies --log, or the command's default level.
+// setLevel sets the log level from --log or, without that flag, to the command's default.
 func (a *app) setLevel(command string) error {
 	if a.logLevel != "" {
 		return a.level.UnmarshalText([]byte(a.logLevel))
@@ -25,7 +25,7 @@ func (a *app) setLevel(command string) error {
 	return nil
 }
 
-// defaultLevel returns a command's log level without --log.
+// defaultLevel returns the log level that a command uses if --log is not set.
 func defaultLevel(command string) slog.Level {
 	if command == coordinatorName || command == workerName {
 		return slog.LevelInfo
@@ -36,9 +36,11 @@ func defaultLevel(command string) slog.Level {
 // logger returns a logger with the level of --log and the format of --log-format.
 func (a *app) logger(to io.Writer) *slog.Logger { return slog.New(a.logHandler(to)) }
 
-// processLogger returns the logger of a coordinator or a worker, which a blocked standard error
-// doesn't stop. Its first lines warn about unknown variables. The caller must flush it before the
-// process exits.
+// processLogger returns the logger for a coordinator or a worker. The logger queues its lines, so the
+// process keeps running even if standard error blocks. The caller must call flush before the process
+// exits.
+//
+// processLogger also logs a warning for each unknown MILLRACE_ environment variable.
 func (a *app) processLogger() (_ *slog.Logger, flush func()) {
 	queue := telemetry.NewLogQueue(a.stderr, a.logHandler)
 	logger := queue.Logger()

@@ -21,25 +21,29 @@ import (
 // barDelay is the time before the progress bar appears, so that short jobs never show one.
 const barDelay = 300 * time.Millisecond
 
-// Widths, in characters.
+// The widths of the progress bar's parts, in characters.
 const (
 	// barWidth is the normal width of the bar, without the text around it.
 	barWidth = 24
-	// minBarWidth is how far the bar shrinks before figures are left out.
+	// minBarWidth is the width to which the bar may shrink to make room for the statistics next to
+	// it.
 	minBarWidth = 12
-	// minRoomForBar is the free width below which the figures take all of it.
+	// minRoomForBar is the minimum free width for reserving space for the bar. On a narrower line,
+	// the statistics may use all of the width.
 	minRoomForBar = 40
 )
 
-// progressBar shows a job's progress on a terminal. Text that is written to it appears above the bar.
+// progressBar shows a job's progress on a terminal. It is also an io.Writer, which prints text above
+// the bar.
 type progressBar struct {
 	to      *os.File
 	enabled bool
-	// status is atomic because the bar's goroutine reads it, and must never wait for mu.
+	// status is what the bar displays. It is atomic because the goroutine that draws the bar reads
+	// it, and that goroutine must never wait for mu.
 	status atomic.Pointer[barStatus]
 
 	mu      sync.Mutex
-	timer   *time.Timer   // shows the bar; nil before the first update
+	timer   *time.Timer   // calls show after barDelay; nil before the first update
 	bars    *mpb.Progress // nil unless the bar is visible
 	bar     *mpb.Bar
 	stopped bool
@@ -48,13 +52,14 @@ type progressBar struct {
 // barStatus is the content of the progress bar. It is immutable.
 type barStatus struct {
 	job        *pb.Job
-	activity   *pb.Activity // replaces the job's progress; may be nil
-	since      time.Time    // when job was reported, or when activity started
+	activity   *pb.Activity // a step such as an upload, shown instead of the job's progress; may be nil
+	since      time.Time    // when activity started or, if it is nil, when job was last updated
 	cancelling bool
-	waiting    string // why no batch runs
+	waiting    string // why the job is waiting; empty if it isn't
 }
 
-// newProgressBar returns a bar that appears only if it is wanted and to is a terminal.
+// newProgressBar returns a progress bar that draws on the given file. The bar stays hidden if wanted
+// is false or the file is not a terminal.
 func newProgressBar(to *os.File, wanted bool) *progressBar {
 	p := &progressBar{to: to, enabled: wanted && term.IsTerminal(int(to.Fd()))}
 	p.status.Store(&barStatus{})
@@ -87,7 +92,8 @@ func (p *progressBar) setWaiting(reasons string) {
 	p.update(func(s *barStatus) { s.waiting = reasons })
 }
 
-// update changes the status. The first update schedules the bar's appearance.
+// update applies change to the bar's status. The first call starts the timer that shows the bar after
+// barDelay.
 func (p *progressBar) update(change func(*barStatus)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -114,7 +120,8 @@ func (p *progressBar) show() {
 	p.advance()
 }
 
-// advance moves a visible bar. The total is one too high, so that only stop removes the bar.
+// advance sets the bar to the current progress, if the bar is visible. It adds 1 to the total,
+// because the mpb library removes a bar that reaches its total, and only stop should do that.
 func (p *progressBar) advance() {
 	if p.bar != nil {
 		done, total := p.status.Load().position()
@@ -135,7 +142,7 @@ func (p *progressBar) stop() {
 	}
 }
 
-// Write writes text above the bar, or directly if no bar is visible.
+// Write prints text above the bar. If the bar is not visible, it writes straight to p.to.
 func (p *progressBar) Write(text []byte) (int, error) {
 	p.mu.Lock()
 	bars := p.bars
@@ -148,7 +155,8 @@ func (p *progressBar) Write(text []byte) (int, error) {
 	return p.to.Write(text)
 }
 
-// position returns how much of the work is done.
+// position returns the amount of work that is done, and the total amount. It measures the current
+// activity, such as an upload, if there is one, and otherwise the job.
 func (s *barStatus) position() (done, total int64) {
 	if s.activity != nil {
 		return min(s.activity.GetBytesDone(), s.activity.GetBytesTotal()), s.activity.GetBytesTotal()
@@ -183,8 +191,8 @@ func (s *barStatus) headline() string {
 	return fmt.Sprintf("%3d%%", 100*done/total)
 }
 
-// figures returns the text to the right of the bar. It leaves out the figures that don't fit into
-// room characters.
+// figures returns the statistics to the right of the bar, such as the speed and the time left. It
+// drops the least important ones until the text fits the available width, room.
 func (s *barStatus) figures(room int, now time.Time) string {
 	var parts []string
 	switch {
@@ -199,7 +207,7 @@ func (s *barStatus) figures(room int, now time.Time) string {
 		room -= minBarWidth + 2
 	}
 	for len(parts) > 1 && len(strings.Join(parts, "  ")) > room-1 {
-		parts = slices.Delete(parts, len(parts)-2, len(parts)-1) // the last figure is the time, which always stays
+		parts = slices.Delete(parts, len(parts)-2, len(parts)-1) // drop the second to last; the last is the time, which stays
 	}
 	text := strings.Join(parts, "  ")
 	if s.waiting != "" {
@@ -208,7 +216,8 @@ func (s *barStatus) figures(room int, now time.Time) string {
 	return " " + text
 }
 
-// uploadFigures returns the bytes sent, and the time left once it can be estimated.
+// uploadFigures returns two texts about an upload: the bytes sent so far, and the estimated time
+// left. Until an estimate is possible, the second text is the elapsed time.
 func (s *barStatus) uploadFigures(elapsed time.Duration) []string {
 	done, total := s.position()
 	sent := view.Size(done) + " of " + view.Size(total)
@@ -218,8 +227,8 @@ func (s *barStatus) uploadFigures(elapsed time.Duration) []string {
 	return []string{sent, seconds(time.Duration(float64(elapsed)*float64(total-done)/float64(done))) + " left"}
 }
 
-// jobFigures returns the job's figures, the most important first and the time last. age is the time
-// since the job's last progress event.
+// jobFigures returns the job's statistics for the progress bar, most important first. The last one is
+// always the remaining or elapsed time. age is the time since the job's last progress event.
 func (s *barStatus) jobFigures(age time.Duration) []string {
 	stats := s.job.GetStats()
 	if s.waiting != "" {

@@ -39,12 +39,12 @@ type reportOptions struct {
 	deadLetters string
 
 	explain   bool
-	format    string // empty to choose a format
-	file      string // the single file of --output; empty for standard output or a folder
+	format    string // from --output-format; empty to choose automatically
+	file      string // the result file from --output; empty if the result goes to standard output or a folder
 	overwrite bool
 }
 
-// addReportFlags adds the flags of every command that follows a job.
+// addReportFlags adds the flags of every command that waits for a job and reports its progress.
 func (a *app) addReportFlags(cmd *cobra.Command, o *reportOptions) {
 	f := cmd.Flags()
 	f.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary")
@@ -67,34 +67,35 @@ func addFormatFlag(cmd *cobra.Command, format *string) {
 	complete(cmd, "output-format", formats...)
 }
 
-// The earlier output that --stats and --dead-letters may replace.
+// The rules that let --stats and --dead-letters overwrite a file that they wrote in an earlier run.
 var (
 	statsRule       = earlierOutput("statistics", func(s *pb.Summary) bool { return s.GetJob().GetId() != "" })
 	deadLettersRule = earlierOutput("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
 )
 
-// reporter reads the runner's events. It shows them on the terminal, writes the files of
-// --events, --stats and --dead-letters, and turns the outcome into an exit status.
+// reporter handles the events that package runner emits while a job runs. It shows them on the
+// terminal, and writes the files that --events, --stats and --dead-letters name. At the end, it turns
+// the job's outcome into an exit status.
 type reporter struct {
 	app     *app
 	options *reportOptions
-	conn    *connection // nil for a local job
-	spec    *pb.JobSpec // nil for a job that was submitted earlier
+	conn    *connection // the connection to the cluster; nil if the job runs in this process
+	spec    *pb.JobSpec // the new job; nil if an earlier command submitted the job
 
-	out         *output.Writer // nil if the command doesn't read the result
+	out         *output.Writer // receives the job's result; nil if the command doesn't fetch it
 	stats       *flagFile
 	deadLetters *flagFile
-	lettersErr  error // the first error of writing deadLetters
+	lettersErr  error // the first error from writing to deadLetters
 	bar         *progressBar
 
-	readsStdin bool        // noted in advance, because the runner changes the spec
-	waitText   string      // the reasons for waiting that were printed last
-	first      *pb.Job     // from the first progress event
-	summary    *pb.Summary // from the end event
+	readsStdin bool        // the job reads standard input; saved here because running the job changes spec
+	waitText   string      // the latest explanation of why the job is waiting
+	first      *pb.Job     // the job's status in the first progress event
+	summary    *pb.Summary // the job's outcome; nil until the end event arrives
 }
 
-// newReporter opens the files that the flags name, so that a mistake shows before the job starts.
-// The caller must close the reporter.
+// newReporter creates a reporter, and opens the files that --events, --stats and --dead-letters name.
+// Opening them now reveals a wrong path before the job starts. The caller must close the reporter.
 func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpec, o *reportOptions) (*reporter, error) {
 	r := &reporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
 	r.bar = newProgressBar(a.stderr, !o.quiet && !o.explain)
@@ -118,8 +119,8 @@ func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpe
 	return r, nil
 }
 
-// openOutput makes the command read the job's result. For a new job, it also sets the format that
-// the job must produce.
+// openOutput opens r.out, the destination of the job's result: the --output file or standard output.
+// For a new job, it also records in r.spec which format the job must produce.
 func (r *reporter) openOutput() (err error) {
 	if r.options.file == "" {
 		r.out = newOutput(r.app.stdout, r.conn, r.bar.stop)
@@ -133,8 +134,9 @@ func (r *reporter) openOutput() (err error) {
 	return r.withStatus(r.out.Prepare(r.spec, r.app.functions))
 }
 
-// newOutput returns a writer for a job's data. On a terminal, it filters the data of other people's
-// jobs. conn and beforeResult may be nil.
+// newOutput returns a writer that prints a job's data to the given file. If the file is a terminal
+// and the job belongs to another user, the writer replaces control characters. conn and
+// beforeResult may be nil.
 func newOutput(to *os.File, conn *connection, beforeResult func()) *output.Writer {
 	if !term.IsTerminal(int(to.Fd())) {
 		return output.New(to, nil)
@@ -154,7 +156,8 @@ func (r *reporter) close() {
 	}
 }
 
-// runnerOptions connects a runner to the reporter.
+// runnerOptions returns the options that make package runner send its events and the job's result to
+// r.
 func (r *reporter) runnerOptions() runner.Options {
 	hasEvents := r.app.events.path != ""
 	return runner.Options{
@@ -163,11 +166,12 @@ func (r *reporter) runnerOptions() runner.Options {
 	}
 }
 
-// showsWaiting reports whether the terminal shows why the job waits. A stream does so even with
-// --quiet, because it may wait forever.
+// showsWaiting reports whether to tell the user why the job is waiting. --quiet hides the reasons,
+// except for a streaming job, which could otherwise wait forever without explanation.
 func (r *reporter) showsWaiting() bool { return !r.options.quiet || r.spec.GetFollow() != nil }
 
-// note reports a message of the command line like one of the runner. It ignores an empty text.
+// note prints a message for the user, and records it in the --events file. If hint is true, --quiet
+// hides the message. An empty text is ignored.
 func (r *reporter) note(text string, hint bool) {
 	if text != "" {
 		r.handle(&pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_Note{Note: &pb.Note{Text: strings.ToValidUTF8(text, "?"), Hint: hint}}})
@@ -199,7 +203,8 @@ func (r *reporter) handle(event *pb.Event) {
 	}
 }
 
-// showWaiting shows why the job waits: in the progress bar, or else as a line for each new reason.
+// showWaiting shows text, the reason why the job is waiting, in the progress bar. If the bar is
+// disabled, it prints a line whenever the reason changes.
 func (r *reporter) showWaiting(text string) {
 	r.bar.setWaiting(text)
 	isNew := text != "" && view.WithoutDurations(text) != view.WithoutDurations(r.waitText)
@@ -208,10 +213,11 @@ func (r *reporter) showWaiting(text string) {
 	}
 }
 
-// finish takes the runner's error, and returns the command's. It writes the files, and calls print
-// if the runner has followed the job to its end.
+// finish completes a command after package runner has returned err. It writes the --stats and
+// --dead-letters files and, if the job has ended, calls print to show the outcome. It returns the
+// error that sets the command's exit status.
 func (r *reporter) finish(err error, print func() error) error {
-	if isClosedPipe(err) { // the reader, such as head, has all that it wants
+	if isClosedPipe(err) { // the next program in the pipeline, such as head, has read enough
 		return r.writeFiles(nil)
 	}
 	err = r.withStatus(err)
@@ -221,7 +227,7 @@ func (r *reporter) finish(err error, print func() error) error {
 	}
 	printErr := print()
 	if e, ok := errors.AsType[*api.Error](err); ok && e.Code == api.Failed && r.summary.GetJob().GetFailure() != nil {
-		err = &exitError{status: statusFailed} // print has shown the failure
+		err = &exitError{status: statusFailed} // no message: print has already shown the job's failure
 	}
 	if err = cmp.Or(fileErr, err, printErr); err == nil && r.hasBadRecords() {
 		return &exitError{status: statusFailed}
@@ -231,7 +237,7 @@ func (r *reporter) finish(err error, print func() error) error {
 
 func (r *reporter) followedToEnd() bool { return r.summary.GetWallTime() != nil }
 
-// withStatus gives an error of the runner its exit status.
+// withStatus wraps err with the exit status that matches its cause. It returns nil if err is nil.
 func (r *reporter) withStatus(err error) error {
 	signal, isSignal := errors.AsType[interrupted](err)
 	switch {
@@ -247,7 +253,8 @@ func (r *reporter) withStatus(err error) error {
 	return failed(err)
 }
 
-// writeFiles completes the files of --dead-letters and --stats. jobErr is the error for the statistics.
+// writeFiles finishes the --dead-letters file, and writes the --stats file. If jobErr is not nil, the
+// statistics record it as the job's error.
 func (r *reporter) writeFiles(jobErr error) error {
 	if r.deadLetters != nil && r.followedToEnd() && r.lettersErr == nil {
 		r.lettersErr = r.deadLetters.discardOld() // without dead letters, the file becomes empty
@@ -263,8 +270,9 @@ func (r *reporter) writeFiles(jobErr error) error {
 	return nil
 }
 
-// hasBadRecords reports whether the job has set records aside without --allow-bad. After a retry
-// of dead letters, only the retried records count.
+// hasBadRecords reports whether the command must fail because the job set bad records aside. It is
+// always false with --allow-bad. After `millrace retry` has rerun bad records, it counts only the
+// records that failed again.
 func (r *reporter) hasBadRecords() bool {
 	bad := r.summary.GetJob().GetStats().GetCounters().GetRecordsSkipped()
 	if retry := r.summary.GetRetry(); retry.GetRecords() > 0 {
@@ -307,7 +315,7 @@ func (r *reporter) printProblems() {
 	}
 }
 
-// retryHint says how to continue a failed job, or is empty.
+// retryHint returns advice on how to continue a failed job, or "" if the job can't be continued.
 func (r *reporter) retryHint() string {
 	switch job := r.summary.GetJob(); {
 	case r.conn != nil:
@@ -318,12 +326,12 @@ func (r *reporter) retryHint() string {
 	return ""
 }
 
-// lettersHint says where to find all of the job's bad records.
+// lettersHint returns advice on where to find the job's dead letters (bad records).
 func (r *reporter) lettersHint() string {
 	switch job := r.summary.GetJob(); {
 	case r.deadLetters != nil && !job.GetDeadLettersDropped():
 		return "see " + r.options.deadLetters
-	case r.conn == nil: // a local job's dead letters end with the process
+	case r.conn == nil: // a local job's dead letters are lost when this process exits
 		return "use --dead-letters FILE to save bad records"
 	default:
 		return view.LettersHint(job)

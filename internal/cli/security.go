@@ -25,7 +25,8 @@ func addPKIFlag(f settings.Flags, folder *string) {
 	f.Text(folder, "pki", "folder", "", "the key folder from millrace certs; a client uses its operator certificate")
 }
 
-// usePKI fills in the certificate files that no flag has set, from a role's files in a key folder.
+// usePKI sets each empty path in files to the given role's file in folder. The folder is the value of
+// --pki, and was created by `millrace certs`.
 func usePKI(folder string, role identity.Role, files *identity.Files) error {
 	in := mtls.FilesIn(folder, string(role))
 	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}
@@ -35,7 +36,7 @@ func usePKI(folder string, role identity.Role, files *identity.Files) error {
 	return nil
 }
 
-// networkSettings are the flags that coordinators and workers share, for accepting connections.
+// networkSettings points to the values of the network flags that coordinators and workers both have.
 type networkSettings struct {
 	advertise, gossipKeyFile, gossipProfile *string
 	insecure                                *bool
@@ -53,7 +54,8 @@ func addNetworkFlags(f settings.Flags, e networkSettings, advertise string) {
 // securityFlags are the flags in the Security group of the help.
 var securityFlags = []string{"tls-cert", "tls-key", "tls-ca", "gossip-key-file", "insecure"}
 
-// completeFiles makes shells complete the values of the security flags that a command has.
+// completeFiles sets up tab completion for cmd's TLS and gossip flags. It skips flags that cmd
+// doesn't have.
 func completeFiles(cmd *cobra.Command) {
 	for _, name := range []string{"tls-cert", "tls-key", "tls-ca", "gossip-key-file"} {
 		if cmd.Flags().Lookup(name) != nil {

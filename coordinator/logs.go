@@ -12,7 +12,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 )
@@ -37,18 +36,16 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 // readLogs sends the log pages that workers have stored. Workers' clocks differ, so a new page may
 // sort before an old one, and sent pages are remembered by name.
 func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, follow bool, pass func(*pb.ReadLogsResponse) error) error {
-	ended, err := askJob(ctx, l, id, func(sj *state.Job) (at time.Time, _ error) {
-		if sj.Phase.Over() {
-			at = wire.Timestamp(sj.Ended).AsTime()
-		}
-		return at, nil
-	})
-	over := !ended.IsZero()
-	if follow && over { // after a job that has just ended, the workers still have to write their last pages
-		<-time.After(min(pollEvery-time.Since(ended), pollEvery))
+	type end struct {
+		over bool
+		ago  time.Duration
+	}
+	ended, err := askJob(ctx, l, id, func(sj *state.Job) (end, error) { return end{sj.Phase.Over(), l.now.Sub(sj.Ended)}, nil })
+	if follow && ended.over { // after a job that has just ended, the workers still have to write their last pages
+		<-time.After(pollEvery - ended.ago)
 	}
 	passed := make(map[string]bool)
-	for last := over || !follow; err == nil; {
+	for last := ended.over || !follow; err == nil; {
 		if err = l.passLogs(ctx, id, passed, pass); err != nil || last {
 			break
 		}

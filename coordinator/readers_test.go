@@ -162,6 +162,53 @@ func TestAResumedReaderLearnsOfARestart(t *testing.T) {
 	})
 }
 
+// The reader has waited for the result since before the job started again with wider types.
+func TestAReaderKeepsAJobThatRestarted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := &network{}
+		w := newWorld(t, net, Config{})
+		defer w.close()
+		f, client := w.attachWithCredit(), w.dialNarrow(net)
+		defer client.Close()
+		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.KeepFor(2*time.Second))
+		w.must(err)
+		read := make(chan error, 1)
+		go func() { read <- slowReads["result"](w.ctx, client, job.GetId(), func() { advance(time.Hour) }) }()
+		synctest.Wait()
+		f.plan(typedPlan("BIGINT"))
+		f.requestWidening(f.grants(2)[1], zipAsText)
+		f.plan(planOf(largeBatches))
+		for _, lease := range f.grants(largeBatches) {
+			f.report(f.stored(lease, largeOutput))
+			f.ack()
+		}
+		w.must(<-read)
+	})
+}
+
+func TestFollowedLogsIncludeTheLastPageOfAJobThatJustEnded(t *testing.T) {
+	for _, jump := range []time.Duration{0, year} {
+		clock := &wrongClock{}
+		clock.Store(int64(-jump))
+		inWorld(t, clock.in(Config{}), func(w *world) {
+			w.submit("")
+			clock.Store(0)
+			id := w.endedJob()
+			page := output.Single(plan.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Worker: "w1"}}}))
+			late := time.AfterFunc(pollEvery/2, func() { w.must(w.store.Create(w.ctx, output.LogPrefix(2)+"page", bytes.NewReader(page))) })
+			defer late.Stop()
+			pages := 0
+			for _, err := range w.client.Logs(w.ctx, id, true) {
+				w.must(err)
+				pages++
+			}
+			if pages != 1 {
+				t.Errorf("after the clock jumped by %v: got %d pages, want 1", jump, pages)
+			}
+		})
+	}
+}
+
 func TestRemovedLogsEndTheirReadWithAnError(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		id := w.submit("").GetId()

@@ -23,7 +23,8 @@ func (j *Job) MayRestart() bool {
 }
 
 // restart replaces the job by a new one that has no plan and no outputs. The new job keeps the
-// ID, so the key, the uploads and the watchers stay with it. Leases from before basis are void.
+// ID, so the key, the uploads, the watchers and the readers stay with it. Leases from before basis
+// are void.
 func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
 	if !j.MayRestart() || f.Cause == nil {
 		return fmt.Errorf("job %d starts again, and may not", j.ID)
@@ -34,7 +35,7 @@ func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
 	*j = Job{
 		ID: j.ID, Key: j.Key, Settings: j.Settings, Spec: j.Spec, Uploads: j.Uploads, Paused: j.Paused,
 		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Pauses: j.Pauses, Replanned: j.Replanned,
-		Retries: j.Retries, EarlierRetries: j.Retries, Time: spent,
+		Retries: j.Retries, EarlierRetries: j.Retries, Time: spent, Reading: j.Reading, LastRead: j.LastRead,
 		RestartedBy: f.Cause, Numbered: f.Numbered, Basis: basis,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}

@@ -67,6 +67,27 @@ func TestAClockThatJumpsAheadExpiresNothing(t *testing.T) {
 	})
 }
 
+// The leader's clock jumps, and its successor's is right except for a second.
+func TestASuccessorIgnoresTheJumpOfThePreviousClock(t *testing.T) {
+	for _, jump := range []time.Duration{year, -year} {
+		synctest.Test(t, func(t *testing.T) {
+			s, net, clock, nextClock := store.NewMemory(), &network{}, &wrongClock{}, &wrongClock{}
+			first := newWorld(t, net, clock.in(lasting(s, one)))
+			defer first.close()
+			first.submit("")
+			clock.Store(int64(jump))
+			id := first.endedJob()
+			first.kill()
+			nextClock.Store(int64(-time.Second))
+			second := newWorld(t, net, nextClock.in(lasting(s, one)))
+			defer second.close()
+			advance(59 * time.Minute)
+			_, err := second.client.Get(second.ctx, id)
+			second.must(err)
+		})
+	}
+}
+
 // A clock that was wrong at the start shows neither after its correction, nor under the next leader.
 func TestTimesFollowTheCorrectedClock(t *testing.T) {
 	for _, wrong := range []time.Duration{year, -year} {
@@ -77,15 +98,17 @@ func TestTimesFollowTheCorrectedClock(t *testing.T) {
 			defer first.close()
 			id := first.endedJob()
 			clock.Store(0)
+			end := time.Now()
 			check := func(w *world) {
 				t.Helper()
 				job, err := w.client.Get(w.ctx, id)
 				w.must(err)
-				if ended, expires := time.Since(job.GetEnded().AsTime()), time.Until(job.GetExpires().AsTime()); ended != 0 || expires != time.Hour {
-					t.Errorf("after a clock that was off by %v: the job ended %v ago and expires in %v, want 0s and 1h", wrong, ended, expires)
+				if ended, expires := job.GetEnded().AsTime().Sub(end), job.GetExpires().AsTime().Sub(end); ended != 0 || expires != time.Hour {
+					t.Errorf("after a clock that was off by %v: the job ends %v and expires %v after its true end, want 0s and 1h", wrong, ended, expires)
 				}
 			}
 			check(first)
+			advance(20 * time.Minute) // the log has no record of this time
 			first.kill()
 			second := newWorld(t, net, lasting(s, one))
 			defer second.close()

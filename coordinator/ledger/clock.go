@@ -15,15 +15,20 @@ import (
 // skewTolerance is how far the skew may change before it is logged again.
 const skewTolerance = 2 * time.Second
 
-// startTime returns the ledger's time at the start of a term, for the new leader's wall clock. Either
-// this leader's clock or the previous one's may be wrong, so it takes the earlier reading: a job is
-// then kept longer, never shorter. The time never goes back behind a logged one.
+// startTime returns the ledger's time at the start of a term, for the new leader's wall clock.
+//
+// A logged skew has two explanations. The previous leader's clock was corrected, and the skew holds
+// for this leader too; or that clock went wrong, and this leader has no skew. The reading that is
+// closer to the last logged time wins. The time never goes back behind a logged one.
 func startTime(s *state.State, wall plan.Time) plan.Time {
-	at := max(wall.Add(-max(s.Skew, 0)), s.SkewedAt)
+	logged := s.SkewedAt
 	for _, j := range s.Jobs {
-		at = max(at, j.Began(), j.Ended, j.LastRead)
+		logged = max(logged, j.Began(), j.Ended, j.LastRead)
 	}
-	return at
+	if skewed := wall.Add(-s.Skew); skewed.Sub(logged).Abs() < wall.Sub(logged).Abs() {
+		return max(skewed, logged)
+	}
+	return max(wall, logged)
 }
 
 // WallClockMoved reports whether the wall clock was set, so that the shell must step with

@@ -86,6 +86,31 @@ func TestARepeatedDrainSparesTheSuccessor(t *testing.T) {
 	})
 }
 
+// An idle leader doesn't know yet that it is deposed. The drain must not take its successor for proof
+// that it has left.
+func TestADrainFindsTheRealLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, net := store.NewMemory(), &network{}
+		first := newWorld(t, net, lasting(s, one))
+		defer first.close()
+		first.submit("")
+		config, left := lasting(s, two), false
+		config.Leave = func() { left = true }
+		second := newWorld(t, net, config)
+		defer second.close()
+		second.c.Observe(peerAt(one, 0, gossip.Alive))
+		synctest.Wait()
+		second.c.post(second.c.owner.takeOver)
+		second.submit("")
+		client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...))
+		first.must(err)
+		defer client.Close()
+		if ends, _, err := client.DrainCoordinator(first.ctx); err != nil || ends != two || !left {
+			t.Errorf("got %q, %v, and the leader left: %v; want %s to leave", ends, err, left, two)
+		}
+	})
+}
+
 func TestALeaderNamesACoordinatorWithAnotherStore(t *testing.T) {
 	for name, c := range map[string]struct {
 		store func(first *world) store.Store

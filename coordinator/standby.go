@@ -134,13 +134,10 @@ func (s *fleetService) DescribeCoordinator(ctx context.Context, r *pb.DescribeCo
 	return state, clientError(err)
 }
 
-// describeLeader returns this coordinator's state, or the error for calls unless it is a working leader.
+// describeLeader returns this coordinator's state, or the error for calls unless the log confirms
+// that it leads. An idle leader may be deposed without knowing it.
 func (c *Coordinator) describeLeader(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
-	l, err := c.leading(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return query(ctx, l, true, func() (*pb.DescribeCoordinatorResponse, error) { return c.owner.describe(), nil })
+	return askLeader(ctx, c, func(*leader) (*pb.DescribeCoordinatorResponse, error) { return c.owner.describe(), nil })
 }
 
 // describe says whether this coordinator leads, and if not, why it doesn't take over.

@@ -67,17 +67,33 @@ func (b *bug) plant(t *testing.T) string {
 // TestPlantedBugs tests the checker: with -planted, 300 seeds must find each bug. Without the flag,
 // it checks only that the edits apply.
 func TestPlantedBugs(t *testing.T) {
+	if *planted != "" {
+		if out, err := runSeeds(); err != nil {
+			t.Fatalf("the seeds fail without a planted bug, so they would seem to find every bug: %v\n%s", err, out)
+		}
+	}
+	tried := 0
 	for _, b := range plantedBugs(t) {
 		t.Run(b.name, func(t *testing.T) {
 			overlay := b.plant(t)
 			if *planted == "" || *planted != "all" && !strings.Contains(b.name, *planted) {
 				return
 			}
-			out, err := exec.Command("go", "test", "-overlay", overlay, "-run", "TestSeeds", "-seeds", "300", "-first", "-timeout", "5m", ".").CombinedOutput()
+			tried++
+			out, err := runSeeds("-overlay", overlay)
 			if !strings.Contains(string(out), "replay:") {
 				t.Fatalf("no seed finds the bug: %v\n%s", err, out)
 			}
 			t.Logf("%s", strings.Split(string(out), "\n")[1])
 		})
 	}
+	if *planted != "" && tried == 0 {
+		t.Errorf("no bug in testdata/bugs.txt has %q in its name", *planted)
+	}
+}
+
+// runSeeds runs 300 seeds, or until one fails, with further flags for go test.
+func runSeeds(flags ...string) ([]byte, error) {
+	args := append([]string{"test"}, flags...)
+	return exec.Command("go", append(args, "-run", "TestSeeds", "-seeds", "300", "-first", "-timeout", "5m", ".")...).CombinedOutput()
 }

@@ -1,6 +1,6 @@
-// Package embedded runs a coordinator and a worker in this process. They use the same services and
-// the same session as in a cluster, over an in-memory connection. The package decides how the two
-// are wired, where their files are, and how much memory they get; it doesn't decide what they do.
+// Package embedded runs a coordinator and a worker in this process. They use the same gRPC protocol as
+// in a cluster, over an in-memory connection. The package decides how the two are connected, where their
+// files are, and how much memory they get.
 package embedded
 
 import (
@@ -28,14 +28,15 @@ import (
 )
 
 const (
-	// pipeBytes is the buffer of the in-memory connection, in each direction.
+	// pipeBytes is the buffer size of the in-memory connection, in each direction.
 	pipeBytes = 256 << 10
 	// windowBytes is gRPC's flow-control window.
 	windowBytes = 4 << 20
 )
 
-// Outputs stay in memory up to an eighth of the worker's memory and maxStoreMemory; the rest goes
-// to a folder. The limit is low because the heap grows to three times its live data.
+// The temporary store keeps the outputs of batches in memory, up to 1/storeShare of the worker's memory
+// and at most maxStoreMemory bytes. Further outputs go to a folder. The limit is low because Go's heap
+// grows to three times its live data before a garbage collection.
 const (
 	storeShare     = 8
 	maxStoreMemory = 16 << 20
@@ -50,22 +51,23 @@ type Config struct {
 	// Folder holds temporary files, and outputs that don't fit in memory. It must
 	// exist, and the caller removes it.
 	Folder string
-	// Store keeps the job, so that another process can continue it. It must hold nothing
-	// else. If it is nil, jobs end with this process.
+	// Store keeps the job's progress, so that another process can continue the job. Only this cluster
+	// may use the store. If it is nil, the progress is lost when this process ends.
 	Store store.Store
-	// Resumable splits queries into batches even where one batch is faster, so that a store keeps progress.
+	// Resumable splits a query into several batches even if one batch would be faster, so that an
+	// interrupted run can continue from the finished batches.
 	Resumable bool
-	// Labels are the worker's labels. They should include all that the job requires.
+	// Labels are the worker's labels. They should include every label that the job requires.
 	Labels map[string]string
-	// Console is the standard input and output for streams; may be nil.
+	// Console is the standard input and output of streaming jobs. It may be nil.
 	Console *agent.Console
 	// ProgramOutput receives the standard error of programs as they write it; may be nil.
 	ProgramOutput func(*pb.LogEntry)
 	// Functions are the Go functions in the binary.
 	Functions *function.Registry
-	// WarmSQL starts the SQL engine at once, because a query is expected.
+	// WarmSQL opens DuckDB at startup instead of at the first query. Set it if the job has a query.
 	WarmSQL bool
-	// Force chooses how queries are divided. It is nil except in tests.
+	// Force overrides the planner's choice of how to split queries. It is nil except in tests.
 	Force *derive.Force
 	// Version is the version of the binary.
 	Version string
@@ -82,8 +84,8 @@ type Cluster struct {
 	server   *grpc.Server
 	alive    context.Context
 	cancel   context.CancelCauseFunc
-	leads    chan struct{} // closed once the coordinator leads
-	ended    chan error    // receives each part's result
+	leads    chan struct{} // closed once the coordinator is the leader and accepts jobs
+	ended    chan error    // receives the result of each goroutine: coordinator, server and worker
 	parts    int           // the number of goroutines that start has started
 }
 
@@ -94,8 +96,8 @@ var errClosed = errors.New("the embedded cluster is closed")
 // called, or the coordinator or the worker has failed.
 func (c *Cluster) Alive() context.Context { return c.alive }
 
-// Wait waits until the coordinator accepts jobs. With a store, it must first take over the log of
-// an earlier process.
+// Wait waits until the coordinator accepts jobs. If Config.Store is set, the coordinator must first take
+// over the job log that an earlier process left in the store.
 func (c *Cluster) Wait(ctx context.Context) error {
 	select {
 	case <-c.leads:
@@ -138,7 +140,8 @@ func Start(config Config) (*Cluster, error) {
 	return c, nil
 }
 
-// addScratchStore gives a cluster a temporary store: memory first, and then a folder.
+// addScratchStore sets config.Store to a temporary store, which keeps objects in memory and spills to a
+// folder when the memory is full.
 func addScratchStore(config *Config) error {
 	folder, err := store.OpenScratch(filepath.Join(config.Folder, "store"))
 	if err == nil {
@@ -147,8 +150,8 @@ func addScratchStore(config *Config) error {
 	return err
 }
 
-// persist makes the coordinator keep its log in the store. The cluster stops if another process
-// takes that log over, or if the log is damaged.
+// persist configures the coordinator to keep its job log in the store. The cluster stops if another
+// process takes that log over, or if the log is damaged.
 func (c *Cluster) persist(config *coordinator.Config) {
 	config.Lasting, config.Address = true, "run-"+rand.Text()
 	config.Leads = func(term uint64, _ gossip.LogName) {
@@ -163,11 +166,13 @@ func (c *Cluster) persist(config *coordinator.Config) {
 	}
 }
 
-// ErrTakenOver is the cause of Alive if another process has taken over the store.
+// ErrTakenOver is the reason why the cluster stops if another process has taken over its store.
+// context.Cause(c.Alive()) then returns it.
 var ErrTakenOver = errors.New("another process started the same job and has taken it over")
 
-// join creates the worker and the client. Each has its own connection, so that a large result
-// never delays a lease. alone means that no other process can continue the worker's jobs.
+// join creates the worker and the client. Each has its own connection to the coordinator, so that
+// reading a large result never delays the worker's messages. alone means that no other process can
+// continue the worker's jobs.
 func (c *Cluster) join(config Config, alone bool) error {
 	forClient, err := c.dial()
 	if err != nil {
@@ -202,7 +207,8 @@ func (c *Cluster) dial() (*grpc.ClientConn, error) {
 	)
 }
 
-// start runs a part of the cluster in a goroutine. When any part ends, the whole cluster stops.
+// start runs a part of the cluster (the coordinator, the gRPC server or the worker) in a goroutine. When
+// any part ends, the whole cluster stops.
 func (c *Cluster) start(name string, part func() error) {
 	c.parts++
 	go func() {
@@ -212,12 +218,12 @@ func (c *Cluster) start(name string, part func() error) {
 	}()
 }
 
-// Close stops the cluster, and waits for its goroutines. It returns the errors of the parts that
-// had failed earlier.
+// Close stops the cluster, and waits for its goroutines. It returns their errors, except those that the
+// shutdown itself causes.
 func (c *Cluster) Close() error {
 	c.cancel(errClosed)
 	if c.Client != nil {
-		c.Client.Close() // its error would only report the interrupted streams
+		c.Client.Close() // ignore the error, which only says that open calls were interrupted
 	}
 	c.server.Stop()
 	var faults []error
@@ -227,7 +233,8 @@ func (c *Cluster) Close() error {
 	return errors.Join(faults...)
 }
 
-// withoutShutdown removes the errors that Close causes.
+// withoutShutdown returns err without the errors that merely result from Close. err may be several
+// joined errors.
 func withoutShutdown(err error) error {
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
 		var left []error
@@ -242,7 +249,7 @@ func withoutShutdown(err error) error {
 	return err
 }
 
-// isShutdown reports whether Close has caused an error.
+// isShutdown reports whether err merely results from Close.
 func isShutdown(err error) bool {
 	return errors.Is(err, errClosed) || errors.Is(err, context.Canceled) || errors.Is(err, grpc.ErrServerStopped)
 }

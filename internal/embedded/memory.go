@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// A worker's default memory is a share of the free memory. For a local run it has a maximum, which
-// keeps the whole process under 1 GiB.
+// By default, a worker may use memoryShare of the free memory, and at least minDefaultMemory. A local
+// run uses at most maxDefaultMemory, which keeps the whole process under 1 GiB.
 const (
 	memoryShare      = 0.7
 	maxDefaultMemory = 768 << 20
@@ -28,8 +28,9 @@ func FreeMemory() int64 {
 	return int64(max(float64(free)*memoryShare, minDefaultMemory)) &^ (1<<20 - 1)
 }
 
-// groupMemory returns the memory that is free within the limits of this process's control
-// group (version 2) and of its parent groups.
+// groupMemory returns how many more bytes this process may use under the limits of its cgroup (version
+// 2) and of the parent cgroups. self is the path of /proc/self/cgroup, and root is the cgroup mount
+// point. Without a limit, it returns math.MaxInt64.
 func groupMemory(self, root string) int64 {
 	left := int64(math.MaxInt64)
 	data, err := os.ReadFile(self)

@@ -18,9 +18,9 @@ import (
 	framing "github.com/millrace/millrace/internal/store/output"
 )
 
-// claim is an object in the store that says which unfinished job holds a key or an output folder.
-// A different job that needs the same key or folder finds the earlier job there, and removes it.
-// hold, release and delete do nothing for a nil claim.
+// claim is an object in the store that records which unfinished job uses a --key or an output folder. If
+// a different job needs the same key or folder, it reads the claim to find and remove the earlier job.
+// The methods hold, release and delete do nothing on a nil claim.
 type claim struct {
 	Folder string // the job's folder in the store
 	Spec   string // the hash of the job's spec
@@ -31,18 +31,19 @@ type claim struct {
 	Process int
 
 	store store.Store
-	name  string // the object's name
+	name  string // the claim's object name in the store
 }
 
 // maxClaimBytes limits the size of a claim.
 const maxClaimBytes = 64 << 10
 
-// makeClaim removes an earlier, different job that holds this job's key or output folder. It returns
-// this job's claim, which isn't stored yet, or nil if the job needs none.
+// makeClaim returns the claim on this job's --key or output folder, without storing it. It returns nil
+// if the job needs no claim. If a different job has claimed the key or folder and is no longer running,
+// makeClaim first removes that job from the store.
 func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string) (*claim, error) {
 	spec, err := deterministic.Marshal(r.spec)
 	c := &claim{Folder: folder, Spec: fmt.Sprintf("%x", sha256.Sum256(spec)), store: all}
-	c.Host, _ = os.Hostname() // without a name, the process counts as remote
+	c.Host, _ = os.Hostname() // if the host name is unknown, mayBeRunning assumes that the process runs
 	if files := r.spec.GetSink().GetFiles(); files != nil && err == nil {
 		c.Output, err = filepath.Abs(files.GetFolder())
 	}
@@ -67,15 +68,15 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 		return nil, invalid("--key %q belongs to a different job, which process %d on %s may still be running: let that command finish, or choose another --key",
 			key, old.Process, cmp.Or(old.Host, "another machine"))
 	default:
-		return nil, nil // the job itself refuses the output folder if the other job's files are in it
+		return nil, nil // run without a claim: the job fails if the folder has the other job's files
 	}
-	if r.spec.GetFollow() != nil { // a changed stream continues from the old one's checkpoint
+	if r.spec.GetFollow() != nil { // streams need no claim: a changed stream continues from the old checkpoint
 		return nil, err
 	}
 	return c, err
 }
 
-// readClaim returns the claim with a name, or nil if there is none.
+// readClaim reads the claim with the given object name from a store. It returns nil if there is none.
 func readClaim(ctx context.Context, from store.Store, name string) (*claim, error) {
 	text, err := framing.ReadSingle(ctx, from, name, maxClaimBytes)
 	if errors.Is(err, store.ErrMissing) {
@@ -92,7 +93,8 @@ func readClaim(ctx context.Context, from store.Store, name string) (*claim, erro
 	return c, nil
 }
 
-// mayBeRunning reports whether the claim's process may still exist, as seen from host.
+// mayBeRunning reports whether the process that stored the claim may still be running. host is this
+// machine's name. A process on another machine can't be checked, so it counts as running.
 func (c *claim) mayBeRunning(host string) bool {
 	if c.Process == 0 {
 		return false
@@ -100,7 +102,7 @@ func (c *claim) mayBeRunning(host string) bool {
 	return host == "" || host != c.Host || !errors.Is(syscall.Kill(c.Process, 0), syscall.ESRCH)
 }
 
-// hold stores the claim for a job that this process runs.
+// hold records in the store that this process runs the job with the given ID.
 func (c *claim) hold(ctx context.Context, job string) error {
 	if c == nil {
 		return nil
@@ -118,7 +120,7 @@ func (c *claim) release(ctx context.Context) error {
 	return c.save(ctx)
 }
 
-// save replaces the stored claim.
+// save writes the claim to the store, replacing any earlier version.
 func (c *claim) save(ctx context.Context) error {
 	text, err := json.Marshal(c)
 	if err == nil {

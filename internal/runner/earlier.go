@@ -15,16 +15,18 @@ import (
 	"github.com/millrace/millrace/internal/runner/output"
 )
 
-// The result of an earlier job becomes an upload of the new job. The client reads it like any result,
-// so the same access rules apply, and the new job doesn't depend on how long the result is kept.
+// A job can use the result of an earlier job as its input. The client downloads that result and uploads
+// it with the new job. So the usual access rules for results apply, and the new job still works after
+// the earlier result has expired.
 
-// ResultPrefix starts an input path that stands for the result of a job, such as job:k3x9a-7.
+// ResultPrefix marks an input path that refers to the result of an earlier job, such as job:k3x9a-7.
 const ResultPrefix = "job:"
 
 // IsResult reports whether an input path stands for the result of an earlier job.
 func IsResult(path string) bool { return strings.HasPrefix(path, ResultPrefix) }
 
-// resultInputs returns the results among a job's input files and tables.
+// resultInputs returns the job's input paths and table paths that refer to results of earlier jobs,
+// sorted and without duplicates.
 func resultInputs(spec *pb.JobSpec) []string {
 	paths := slices.AppendSeq(slices.Clone(spec.GetSource().GetFiles()), maps.Values(spec.GetTables()))
 	paths = slices.DeleteFunc(paths, func(path string) bool { return !IsResult(path) })
@@ -32,8 +34,9 @@ func resultInputs(spec *pb.JobSpec) []string {
 	return slices.Compact(paths)
 }
 
-// copyResults replaces the results among the job's input files and tables with copies in folder. It
-// returns a spec whose only inputs are these copies.
+// copyResults downloads each earlier result that the job reads (job:ID) to a file in folder, and changes
+// r.spec to read these files. It returns a second spec that lists only these files, so that the caller
+// can upload them.
 func (r *run) copyResults(ctx context.Context, folder string) (*pb.JobSpec, error) {
 	copies := &pb.JobSpec{Source: &pb.Source{}, Tables: map[string]string{}}
 	for _, name := range resultInputs(r.spec) {
@@ -56,7 +59,7 @@ func (r *run) copyResults(ctx context.Context, folder string) (*pb.JobSpec, erro
 	return copies, nil
 }
 
-// copyResult waits for a job, and writes its result to a file in folder.
+// copyResult waits for the job that name refers to (job:ID), and writes its result to a file in folder.
 func (r *run) copyResult(ctx context.Context, name, folder string) (path string, err error) {
 	id := strings.TrimPrefix(name, ResultPrefix)
 	var job *pb.Job
@@ -86,8 +89,9 @@ func (r *run) copyResult(ctx context.Context, name, folder string) (path string,
 	return path, errors.Join(to.WriteResult(job, result), file.Close())
 }
 
-// copyFormat returns the format for the copy of a result, or "" for lines and bytes. Records become
-// Parquet, which is compressed, unless Parquet would change their types.
+// copyFormat returns the file format in which to save a downloaded result, or "" to save lines and raw
+// bytes unchanged. Arrow records are saved as Parquet, which is smaller, unless Parquet would change
+// their column types.
 func copyFormat(header *pb.ResultHeader) string {
 	switch produced := header.GetFormat(); {
 	case produced == pb.Format_FORMAT_ARROW && fitsParquet(header.GetColumns()):
@@ -98,7 +102,8 @@ func copyFormat(header *pb.ResultHeader) string {
 	return ""
 }
 
-// arrowOnly matches the types that Parquet would change, among them arrays of a fixed length.
+// arrowOnly matches the names of column types that Parquet can't preserve, such as INTERVAL and
+// fixed-length arrays.
 var arrowOnly = regexp.MustCompile(`INTERVAL|TIME_NS|TIMESTAMP_M?S|\[\d`)
 
 // fitsParquet reports whether the columns are known, and Parquet preserves all of their types.

@@ -15,11 +15,11 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// follow watches a job until it ends, writes its result, and returns its outcome. Every job passes
-// through here.
+// follow watches a job until it ends, writes its result, and returns the error that describes how it
+// ended. Run, Submit, Follow and Retry all use it.
 //
-// It takes two contexts. ctx ends when the user interrupts. calls bounds the calls to the
-// coordinator, which continue after an interruption that cancels the job.
+// ctx ends when the user interrupts. The second context, calls, is for requests to the coordinator. It
+// can outlive ctx, so that follow still sees the end of a job that the interruption has cancelled.
 func (r *run) follow(ctx, calls context.Context) error {
 	job := r.latest.Load()
 	id := job.GetId()
@@ -27,7 +27,7 @@ func (r *run) follow(ctx, calls context.Context) error {
 	go func() { watched <- r.watch(calls, id) }()
 
 	var readErr error
-	if r.readsResult() && !job.GetKept() { // the job advances only as its result is read
+	if r.readsResult() && !job.GetKept() { // read now: a job whose result isn't stored waits for its reader
 		if readErr = r.readResult(calls, job); r.Output.Err() != nil {
 			r.cancel(calls, "the result could not be written")
 		}
@@ -49,8 +49,8 @@ func (r *run) follow(ctx, calls context.Context) error {
 	return cmp.Or(r.outcome(ctx, job, readErr), r.report(calls, job))
 }
 
-// readsResult reports whether the client reads the result from the coordinator. Otherwise the
-// workers write it, or the caller doesn't want it.
+// readsResult reports whether the client reads the job's result from the coordinator. It is false if the
+// workers write the result, or if the caller doesn't want it.
 func (r *run) readsResult() bool {
 	return r.Output != nil && !r.Explain && !WorkersWriteResult(r.spec)
 }
@@ -83,8 +83,8 @@ func (r *run) readResult(calls context.Context, job *pb.Job) error {
 	return read()
 }
 
-// outcome returns the error that best explains how a job ended, or nil. readErr comes late in the
-// order, because a job that fails also breaks its result.
+// outcome returns the error that best explains how a job ended, or nil. readErr is the error from
+// reading the result. The job's own failure takes precedence, because it also makes the read fail.
 func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 	switch {
 	case r.Output != nil && r.Output.Err() != nil:
@@ -95,13 +95,14 @@ func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 		return failureError("the job", job)
 	case readErr != nil:
 		return fmt.Errorf("read the result: %w", readErr)
-	case r.spec.GetFollow() != nil: // an interrupted stream stops cleanly, so its state is done
+	case r.spec.GetFollow() != nil: // an interrupted stream ends in the state done, so check ctx
 		return context.Cause(ctx)
 	}
 	return nil
 }
 
-// failureError returns the error of a failed job. subject names the thing that failed.
+// failureError returns the error of a failed job. subject starts the message, such as "the job" or "the
+// retry".
 func failureError(subject string, job *pb.Job) error {
 	return &api.Error{Code: api.Failed, Message: subject + " failed: " + job.GetFailure().GetMessage(), Failure: job.GetFailure()}
 }
@@ -115,8 +116,8 @@ func cancelledError(job *pb.Job) error {
 	return api.Errorf(api.Cancelled, "the job was %s", state)
 }
 
-// report gathers the information that exists only after a job's end: its plan, its count of late
-// records, and its dead letters.
+// report fetches and reports details after a job has ended: the plan if Explain is set, and otherwise
+// the number of dropped late records and the dead letters.
 func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 	if r.Explain && isDone(job) {
 		r.summary.Explanation, err = r.client.Explain(calls, job.GetId())
@@ -142,7 +143,7 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 
 // watch emits a job's progress until the job ends.
 func (r *run) watch(calls context.Context, id string) error {
-	var idleSince atomic.Pointer[time.Time] // nil while a batch runs
+	var idleSince atomic.Pointer[time.Time] // when the job became idle; nil while a batch runs
 	idleSince.Store(new(time.Now()))
 	if r.WantWaiting {
 		defer background(calls, func(ctx context.Context) { r.explainWaits(ctx, id, &idleSince) })()
@@ -163,7 +164,8 @@ func (r *run) watch(calls context.Context, id string) error {
 	return nil
 }
 
-// explainInterval is how long a job must be idle before the runner asks why, and how often it asks.
+// explainInterval is how long a job must be idle before the runner asks the coordinator for the reason.
+// It is also the time between two such requests.
 const explainInterval = time.Second
 
 // explainWaits emits the reasons why an idle job waits, whenever they change.
@@ -177,7 +179,7 @@ func (r *run) explainWaits(ctx context.Context, id string, idleSince *atomic.Poi
 		}
 		var reasons []string
 		if since := idleSince.Load(); since != nil && time.Since(*since) >= explainInterval {
-			explanation, _ := r.client.AllowStale().Explain(ctx, id) // the watch reports a broken connection
+			explanation, _ := r.client.AllowStale().Explain(ctx, id) // r.watch reports connection errors
 			reasons = explanation.GetWaiting()
 		}
 		if !slices.Equal(reasons, emitted) {
@@ -187,8 +189,8 @@ func (r *run) explainWaits(ctx context.Context, id string, idleSince *atomic.Poi
 	}
 }
 
-// cancel asks the coordinator to cancel the job; the watch then reports its end. The job may have
-// ended already.
+// cancel asks the coordinator to cancel the job, and doesn't wait for the job to end. It is no error if
+// the job has already ended.
 func (r *run) cancel(calls context.Context, reason string) {
 	id := r.latest.Load().GetId()
 	if _, err := r.client.Cancel(calls, id, reason); err != nil && api.CodeOf(err) != api.Conflict {
@@ -196,14 +198,15 @@ func (r *run) cancel(calls context.Context, reason string) {
 	}
 }
 
-// cancelAfter cancels the job because of an interruption, after a delay.
+// cancelAfter handles an interruption: it emits a "cancelling" event now, and cancels the job after
+// delay.
 func (r *run) cancelAfter(ctx, calls context.Context, delay time.Duration) {
 	time.AfterFunc(delay, func() { r.cancel(calls, context.Cause(ctx).Error()) })
 	r.emitActivity(&pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_CANCELLING})
 }
 
-// followOnCluster follows a job on a cluster. An interruption cancels the job if cancelOnInterrupt
-// is set, and otherwise only ends the waiting.
+// followOnCluster follows a job on a cluster. If the user interrupts and cancelOnInterrupt is set, it
+// cancels the job. Without cancelOnInterrupt, it returns and leaves the job running.
 func (r *run) followOnCluster(ctx context.Context, job *pb.Job, cancelOnInterrupt bool) error {
 	r.latest.Store(job)
 	calls, endCalls := context.WithCancel(context.Background())
@@ -235,8 +238,8 @@ func (r *run) followOnCluster(ctx context.Context, job *pb.Job, cancelOnInterrup
 	return &interruptedError{fmt.Sprintf(advice, job.GetId()), context.Cause(ctx)}
 }
 
-// mayHaveLogs reports whether the job can have program output. Waiting for a job's last log lines
-// takes a second, which a query shouldn't pay.
+// mayHaveLogs reports whether the job may run a program that writes log lines. Other jobs, such as SQL
+// queries, skip the logs, because waiting for the last log lines takes a second.
 func (r *run) mayHaveLogs() bool {
 	if r.spec == nil || r.spec.GetFollow() != nil {
 		return true

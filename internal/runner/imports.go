@@ -12,8 +12,8 @@ import (
 // importStatement matches "import a, b" and "from a import". Its groups capture the module names.
 var importStatement = regexp.MustCompile(`(?m)^[ \t]*(?:import[ \t]+([\w. \t,]+)|from[ \t]+([\w.]+)[ \t]+import)`)
 
-// localImports returns the files that a Python file imports from its own folder, directly or
-// indirectly. An imported package contributes all of its files. Installed modules are omitted.
+// localImports returns the files that a Python file imports from its own folder, directly or indirectly.
+// For an imported package, it returns all files of the package. Installed modules are omitted.
 func localImports(path string) []string {
 	if filepath.Ext(path) != ".py" {
 		return nil
@@ -38,7 +38,8 @@ func localImports(path string) []string {
 	return found
 }
 
-// importsOf returns the top-level modules that Python source code imports: a for "import a.b".
+// importsOf returns the top-level modules that Python source code imports. For "import a.b", it returns
+// "a".
 func importsOf(text string) (names []string) {
 	for _, match := range importStatement.FindAllStringSubmatch(text, -1) {
 		for name := range strings.SplitSeq(match[1]+match[2], ",") {
@@ -51,7 +52,8 @@ func importsOf(text string) (names []string) {
 	return names
 }
 
-// moduleFiles returns the file path.py if it exists, and otherwise the files in the folder path.
+// moduleFiles returns the files of a Python module or package: path+".py" if that file exists, and
+// otherwise all files in the folder at path.
 func moduleFiles(path string) (files []string) {
 	if info, err := os.Stat(path + ".py"); err == nil && info.Mode().IsRegular() {
 		return []string{path + ".py"}

@@ -26,25 +26,25 @@ type Local struct {
 	Slots int
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
-	// Functions are the Go functions that the job may name.
+	// Functions are the Go functions that are compiled into this binary, for the job's stages to call.
 	Functions *function.Registry
 	// Version is the version of the binary.
 	Version string
 	// Logger receives the logs of the embedded coordinator and worker.
 	Logger *slog.Logger
 
-	// Store is the folder or bucket URL that keeps the job's progress, so that a later run can
-	// continue the job. If it is empty, the job ends with the call.
+	// Store is the folder or bucket URL that keeps the job's progress, so that a later run can continue
+	// the job. If it is empty, the progress is lost when Run returns.
 	Store string
 	// Key identifies the job in Store. If it is empty, the spec and the input files identify it.
 	Key string
-	// AllowBad makes a result final even if records were set aside. Otherwise such a job stays in
-	// Store, and the next run retries these records.
+	// AllowBad treats the job as finished even if it has set bad records aside. Otherwise such a job
+	// stays in Store, and the next run retries these records.
 	AllowBad bool
 }
 
-// Run runs a job in this process, and may change its spec. An interruption cancels the job, unless
-// it has a store.
+// Run runs a job in this process. It may modify spec. An interruption cancels the job; but if
+// local.Store is set, the job stays in the store for the next run.
 func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	r := newRun(nil, spec, o)
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
@@ -56,8 +56,8 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	return r.end(ctx, err)
 }
 
-// checkLocal fails if a job needs something that this process lacks. A cluster would wait for a
-// suitable worker, but here no other worker will come.
+// checkLocal returns an error if a job needs something that this process lacks, such as SQL or a Go
+// function. A cluster would wait for a suitable worker to join, but a local run would wait forever.
 func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
 	if results := resultInputs(spec); len(results) > 0 {
 		return invalid("%s is the result of a job on a cluster: use millrace submit, or write ./%[1]s for a file of that name", results[0])
@@ -135,13 +135,14 @@ func (r *run) runOnce(ctx, calls context.Context) error {
 	return r.follow(ctx, calls)
 }
 
-// console connects a stream to standard input and to the output.
+// console connects a streaming job to standard input and to r.Output. resumable is true if a later run
+// can continue the stream from a store.
 func (r *run) console(ctx context.Context, resumable bool) *agent.Console {
 	c := &agent.Console{Results: &sinks.Writer{To: r.Output, Format: r.spec.GetSink().GetFormat()}, Resumable: resumable}
 	if r.spec.GetSource().GetStdin() {
 		c.Input = sources.NewPipe(r.Stdin)
 	}
-	if !resumable { // no later run will write the open windows, so an interruption closes them
+	if !resumable { // no later run continues the stream, so write its unfinished time windows when interrupted
 		c.Stop = ctx.Done()
 	}
 	return c

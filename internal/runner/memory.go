@@ -9,8 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// peakMemory returns the peak memory of this process and of its largest child, in bytes. A child
-// inherits its parent's peak, so child is 0 (unknown) unless a child used more.
+// peakMemory returns the peak memory of this process and of its largest child process, in bytes. The
+// system's figure for a child includes the peak of its parent. So child is 0 (unknown) unless a child
+// used more memory than this process.
 func peakMemory() (own, child int64) {
 	own, child = maxResident(unix.RUSAGE_SELF), maxResident(unix.RUSAGE_CHILDREN)
 	if child <= own {
@@ -22,8 +23,8 @@ func peakMemory() (own, child int64) {
 	return own, child
 }
 
-// peakOfStatus reads a process's peak memory from its status file on Linux, in bytes. It returns 0
-// if that fails. Unlike getrusage, the file excludes the peak of the process's parent.
+// peakOfStatus reads a process's peak memory, in bytes, from Linux's /proc/PID/status file at path. It
+// returns 0 if that fails. Unlike getrusage, this file doesn't include the peak of the parent process.
 func peakOfStatus(path string) int64 {
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -38,7 +39,8 @@ func peakOfStatus(path string) int64 {
 	return 0
 }
 
-// maxResident returns the peak that getrusage reports, in bytes.
+// maxResident returns the peak resident memory that getrusage reports, in bytes. who is RUSAGE_SELF or
+// RUSAGE_CHILDREN.
 func maxResident(who int) int64 {
 	var usage unix.Rusage
 	if unix.Getrusage(who, &usage) != nil {

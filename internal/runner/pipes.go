@@ -19,13 +19,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
-// Standard input and pipes can be read only once, but a batch may run several times. So a job reads
-// copies of them.
+// Standard input and pipes can be read only once, but a batch may run several times. So the runner
+// copies them to temporary files, and the job reads those files.
 
 const (
 	// stdinArg stands for standard input in a list of files.
 	stdinArg = "-"
-	// StdinName is the name of standard input in events and in the column filename.
+	// StdinName is the name of standard input in events, and in the "filename" column that queries can
+	// read.
 	StdinName = "/dev/stdin"
 )
 
@@ -34,8 +35,8 @@ func ReadsStdin(spec *pb.JobSpec) bool {
 	return spec.GetSource().GetStdin() || slices.Contains(spec.GetSource().GetFiles(), stdinArg)
 }
 
-// pipeInputs returns the pipes among a job's input files and tables, such as /dev/fd/63 for <(…).
-// It maps each name to its path.
+// pipeInputs finds the pipes among a job's input files and tables, such as the /dev/fd/63 that a shell
+// passes for <(…). It maps each pipe's name in the spec to the path at which to open it.
 func pipeInputs(spec *pb.JobSpec) map[string]string {
 	pipes := map[string]string{}
 	add := func(folder, name string) {
@@ -52,8 +53,8 @@ func pipeInputs(spec *pb.JobSpec) map[string]string {
 	return pipes
 }
 
-// copyPipes replaces standard input and pipes in the job's spec with copies in folder. A stream
-// reads standard input directly.
+// copyPipes copies the job's standard input and pipes to files in folder, and changes r.spec to read
+// these files. A streaming job is the exception: it reads standard input directly.
 func (r *run) copyPipes(ctx context.Context, folder string) error {
 	s, pipes := ensureSource(r.spec), pipeInputs(r.spec)
 	isStream := r.spec.GetFollow() != nil
@@ -88,8 +89,9 @@ func (r *run) copyPipes(ctx context.Context, folder string) error {
 	return nil
 }
 
-// drainPipes copies pipes to files in folder. It reads all pipes at once, because one program may
-// write to several. If standard input is a file, a link to that file replaces the copy.
+// drainPipes copies pipes to files in folder. It reads all pipes concurrently, because one program may
+// write to several. If standard input is redirected from a file, it creates a symbolic link to that file
+// instead of a copy.
 func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]string) error {
 	var copied atomic.Int64
 	names := slices.Sorted(maps.Keys(pipes))
@@ -142,7 +144,8 @@ func (r *run) copyPipe(from string, to io.Writer) (err error) {
 	return err
 }
 
-// createCopy creates the file for the copy of an input, and its folder.
+// createCopy creates a new file at path for a temporary copy of an input. It also creates missing parent
+// folders.
 func createCopy(path string) (*os.File, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, err
@@ -150,7 +153,8 @@ func createCopy(path string) (*os.File, error) {
 	return os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 }
 
-// restoreNames replaces the paths of copies in a job's messages with the names that the user knows.
+// restoreNames edits a job's failure and bad records: it replaces the path of each temporary copy with
+// the input name that the user gave, such as /dev/stdin.
 func (r *run) restoreNames(job *pb.Job) {
 	f := job.GetFailure()
 	for path, name := range r.copies {
@@ -225,7 +229,7 @@ func (r *run) inlineStdin(ctx context.Context) error {
 		r.spec.Batch = &pb.Batching{}
 	}
 	if b := r.spec.Batch; b.GetBatches() == 0 && b.GetRecords() == 0 && b.GetBytes() == 0 {
-		b.Batches = 1 // as in a local run, which treats a small input as one file
+		b.Batches = 1 // use one batch, as a local run does for a small file
 	}
 	return nil
 }

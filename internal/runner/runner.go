@@ -1,11 +1,11 @@
 // Package runner starts a job, follows it and reads its result, in this process or on a cluster. It
-// decides when a result is read, what an interruption does, and which error describes the outcome.
-// It prints nothing and knows no exit status: its callers present its events.
+// decides when a result is read, what an interruption does, and which error describes the outcome. It
+// reports everything as events; printing them and choosing an exit status is up to the caller.
 //
-// [Run], [Submit], [Follow] and [Retry] differ only in how they obtain a job. Each of them emits
-// exactly one end event, as its last, and returns the error that this event describes. Cancelling
-// the context interrupts them; the error then wraps the context's cause. An error with the code
-// [api.Invalid] means that the request is wrong, and one with [api.Failed] that the job failed.
+// [Run], [Submit], [Follow] and [Retry] differ only in how they obtain a job. The last event of each
+// call is its end event, which describes the error that the call returns. Cancelling the context
+// interrupts the call; the error then wraps the context's cause. The error code [api.Invalid] means that
+// the request is wrong, and [api.Failed] means that the job failed.
 package runner
 
 import (
@@ -29,15 +29,16 @@ type Options struct {
 	// Emit receives the events, one at a time, and must not change them. The job may stall while
 	// Emit blocks.
 	Emit func(*pb.Event)
-	// Output receives the result. For a new job it must have been prepared with the job's spec.
-	// If it is nil, Follow and Retry don't read the result.
+	// Output receives the job's result. Before Run or Submit, call Output.Prepare with the job's spec.
+	// If Output is nil, Follow and Retry don't read the result.
 	Output *output.Writer
 	// Stdin is the job's standard input.
 	Stdin *os.File
 	// Explain makes Run and Submit plan the job without running it.
 	Explain bool
 
-	// The following kinds of events cost extra calls, so they are emitted only on request.
+	// Each Want field turns on one kind of event. They are optional, because they need extra calls to
+	// the coordinator.
 	WantWaiting       bool
 	WantProgramOutput bool
 	WantDeadLetters   bool
@@ -46,17 +47,19 @@ type Options struct {
 // run is the state of one call of Run, Submit, Follow or Retry.
 type run struct {
 	Options
-	client  *api.Client
-	spec    *pb.JobSpec       // nil for a job that was submitted earlier
-	copies  map[string]string // the names of pipes and earlier results, by the paths of their copies
+	client *api.Client
+	spec   *pb.JobSpec // nil in Follow and Retry, whose job was submitted earlier
+	// copies maps the path of a temporary copy to the input name that the user gave. Pipes and the
+	// results of earlier jobs are copied to files before the job reads them.
+	copies  map[string]string
 	started time.Time
-	summary *pb.Summary            // the end event, filled in step by step
+	summary *pb.Summary            // the content of the final event, filled in as the call proceeds
 	latest  atomic.Pointer[pb.Job] // the job's last known status
 	// undelivered means that the job is done, but its result didn't reach Output.
 	undelivered bool
 
 	emitting sync.Mutex
-	ended    bool // the end event was emitted
+	ended    bool // the final event was emitted, so later events are dropped
 }
 
 func newRun(client *api.Client, spec *pb.JobSpec, o Options) *run {
@@ -71,13 +74,14 @@ func Follow(ctx context.Context, client *api.Client, id string, o Options) error
 		return r.end(ctx, orInterrupted(ctx, err))
 	}
 	r.started = job.GetSubmitted().AsTime()
-	if job.GetEnded() != nil { // the time since the job's end doesn't count as its wall time
+	if job.GetEnded() != nil { // exclude the time since the job ended from its wall time
 		r.started = r.started.Add(time.Since(job.GetEnded().AsTime()))
 	}
 	return r.end(ctx, r.followOnCluster(ctx, job, false))
 }
 
-// Retry continues an ended job. With wait, it then follows the job as Follow does.
+// Retry runs the failed or unfinished work of an ended job again. If wait is true, it then follows the
+// job as Follow does.
 func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Options) error {
 	r := newRun(client, nil, o)
 	r.started = time.Now()
@@ -95,7 +99,7 @@ func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Opti
 	switch last := r.latest.Load(); {
 	case last.GetFailure() != nil:
 		outcome.Folder, outcome.Whole = "", false
-		if err == nil { // after a failed retry of its dead letters, a job is done again
+		if err == nil { // a job returns to the state done even if the retry of its dead letters fails
 			err = failureError("the retry", last)
 		}
 	case isDone(last):
@@ -105,7 +109,7 @@ func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Opti
 	return r.end(ctx, err)
 }
 
-// emit passes an event to the caller. It drops events that arrive after the end.
+// emit passes an event to Options.Emit. It drops events that arrive after the end event.
 func (r *run) emit(event *pb.Event) {
 	r.emitting.Lock()
 	defer r.emitting.Unlock()
@@ -128,10 +132,11 @@ func (r *run) emitProgramOutput(entry *pb.LogEntry) {
 	r.emit(&pb.Event{Kind: &pb.Event_ProgramOutput{ProgramOutput: entry}})
 }
 
-// activityInterval is the time between the events of an activity.
+// activityInterval is the time between two progress events of a client-side activity, such as an upload.
 const activityInterval = 100 * time.Millisecond
 
-// startActivity emits the value of current at regular intervals, and a last time when stop is called.
+// startActivity reports the progress of a client-side activity, such as an upload. It emits the result
+// of current every activityInterval, and once more when stop is called.
 func (r *run) startActivity(current func() *pb.Activity) (stop func()) {
 	return background(context.Background(), func(ctx context.Context) {
 		for ticks := time.Tick(activityInterval); ; {
@@ -160,7 +165,7 @@ func background(ctx context.Context, task func(context.Context)) (stop func()) {
 // maxTextBytes limits the text of a note or an error in an event.
 const maxTextBytes = 64 << 10
 
-// end emits the end event, and returns err.
+// end emits the final event, which holds the job's summary and err. It returns err.
 func (r *run) end(ctx context.Context, err error) error {
 	r.summary.Job = r.latest.Load()
 	if ctx.Err() != nil && errors.Is(err, context.Cause(ctx)) {
@@ -185,8 +190,8 @@ func orInterrupted(ctx context.Context, err error) error {
 	return err
 }
 
-// interruptedError is an interruption after which the job still exists. Its message says how to
-// continue.
+// interruptedError reports that the user interrupted the command, and that the job still exists. Its
+// message says how to continue.
 type interruptedError struct {
 	message string
 	cause   error
@@ -195,7 +200,7 @@ type interruptedError struct {
 func (e *interruptedError) Error() string { return e.message }
 func (e *interruptedError) Unwrap() error { return e.cause }
 
-// invalid returns an error about a wrong request.
+// invalid returns an error with the code api.Invalid, which means that the request is wrong.
 func invalid(format string, args ...any) error { return api.Errorf(api.Invalid, format, args...) }
 
 func isDone(job *pb.Job) bool { return job.GetState() == pb.JobState_JOB_STATE_DONE }

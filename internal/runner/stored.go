@@ -23,10 +23,11 @@ import (
 )
 
 const (
-	// storedKey is the idempotency key of a stored job. It is constant, because each job has its
-	// own folder.
+	// storedKey is the idempotency key with which a local run submits its job. All jobs can use the same
+	// key, because each job has its own folder in the store.
 	storedKey = "run"
-	// storedKeepFor keeps a stored job until a run removes it.
+	// storedKeepFor is how long the store keeps an ended job. In practice, the job stays until a run
+	// removes it.
 	storedKeepFor = 10 * 365 * 24 * time.Hour
 	// cleanupTimeout limits the removal of a finished job from the store.
 	cleanupTimeout = time.Minute
@@ -34,31 +35,32 @@ const (
 
 var deterministic = proto.MarshalOptions{Deterministic: true}
 
-// storedRun is a local run with a store. Its job stays in the store until it is finished, and the
-// next run of the same command continues it.
+// storedRun is a local run with --store. Its job stays in the store until the job is finished, so that
+// the next run of the same command can continue it.
 type storedRun struct {
 	*run
 	local   Local
 	folder  store.Store // this job's part of the store
-	claim   *claim      // nil if the job holds no key and no output folder
-	retried bool        // this run has retried an earlier run's job
+	claim   *claim      // reserves the job's --key or output folder; may be nil
+	retried bool        // this run found an ended job in the store, and retried it
 	cleanup cleanup
 }
 
-// cleanup is what a stored run does with the store when it ends.
+// cleanup says what happens to a job in the store when its run ends.
 type cleanup int
 
 const (
-	// touchNothing applies if the run never owned the job, or another run has taken it over.
+	// touchNothing leaves the store as it is, because this run never started the job, or another run has
+	// taken the job over.
 	touchNothing cleanup = iota
-	// keepJob releases the claim, and leaves the job for the next run.
+	// keepJob leaves the job in the store for the next run, and records that no process runs it.
 	keepJob
-	// removeJob deletes the job and its claim.
+	// removeJob deletes the job from the store, and frees its --key or output folder for other jobs.
 	removeJob
 )
 
-// openStored opens the job's folder in the store. It first removes an earlier, different job that
-// holds the same key or output folder.
+// openStored opens the job's folder in the store. If an earlier, different job uses the same --key or
+// output folder, openStored first removes that job.
 func (r *run) openStored(ctx context.Context, local Local) (*storedRun, error) {
 	if len(r.copies) > 0 {
 		return nil, invalid("--store doesn't work with standard input or pipes, which can't be read twice: save the input to a file first")
@@ -82,8 +84,9 @@ func (r *run) openStored(ctx context.Context, local Local) (*storedRun, error) {
 	return &storedRun{run: r, local: local, folder: store.Under(all, folder), claim: claim}, nil
 }
 
-// jobIdentity returns bytes that are equal for two runs of the same job on the same files. A
-// stream's identity is only its name, source and sink, so that a changed query replaces the stream.
+// jobIdentity returns bytes that are equal for two runs of the same job on the same files. For a stream,
+// they cover only the working directory and the stream's name, source and sink. So a stream with a
+// changed query replaces the earlier stream.
 func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte, error) {
 	workDir, err := filepath.Abs(".")
 	if err != nil {
@@ -102,7 +105,8 @@ func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte,
 		parts = append(parts, &pb.Plan{Fragments: files})
 	}
 	for _, table := range api.Tables(spec) {
-		if files, err := source.List(ctx, table.GetSource(), source.Options{}); err == nil { // the job reports a missing table
+		// if the table is missing, the job fails later and says so
+		if files, err := source.List(ctx, table.GetSource(), source.Options{}); err == nil {
 			parts = append(parts, &pb.Plan{Fragments: files})
 		}
 	}
@@ -115,8 +119,8 @@ func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte,
 	return identity, nil
 }
 
-// follow starts or continues the job, and follows it. An interruption stops the cluster, and leaves
-// the job in the store.
+// follow starts or continues the job, and waits for it to end. An interruption stops the embedded
+// cluster, and leaves the job in the store.
 func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error {
 	err := cluster.Wait(ctx)
 	if err == nil {
@@ -173,8 +177,8 @@ func (s *storedRun) resume(ctx context.Context) error {
 	return nil
 }
 
-// resumeStream continues the stored stream. It replaces the stream if that has ended or its spec
-// has changed.
+// resumeStream starts a streaming job, or continues the one in the store. If the stored job has ended or
+// its spec has changed, a new job replaces it and starts from its last checkpoint.
 func (s *storedRun) resumeStream(ctx context.Context) error {
 	earlier, err := s.client.List(ctx, 0) // newest first
 	if err != nil {
@@ -188,19 +192,20 @@ func (s *storedRun) resumeStream(ctx context.Context) error {
 		return s.submit(ctx, keyAfter(earlier), keep)
 	}
 	if !api.Ended(earlier[0].GetState()) {
-		// Submitting with the newest job's key succeeds only if the spec is unchanged.
+		// Submit again with the newest job's idempotency key. This succeeds only if the spec is
+		// unchanged.
 		if err := s.submit(ctx, keyAfter(earlier[1:]), keep); err == nil || api.CodeOf(err) != api.Invalid {
 			return err
 		}
 	}
-	// A job that failed before its first checkpoint has no position to continue from.
+	// Continue from the newest job that has a checkpoint. A job that failed early may have none.
 	hasCheckpoint := func(j *pb.Job) bool { return j.GetStats().GetBatchesDone() > 0 }
 	replaced := earlier[max(0, slices.IndexFunc(earlier, hasCheckpoint))]
 	if !isDone(replaced) {
 		s.notef("continuing from the last checkpoint of job %s", replaced.GetId())
 	}
 	err = s.submit(ctx, keyAfter(earlier), keep, api.Replacing(replaced.GetId()))
-	for _, old := range earlier[1:] { // earlier[0] stays, because the new job's key names it
+	for _, old := range earlier[1:] { // keep earlier[0], because keyAfter derives the new job's key from its ID
 		if err == nil && old != replaced && api.Ended(old.GetState()) {
 			err = s.client.Remove(ctx, old.GetId())
 		}
@@ -208,7 +213,8 @@ func (s *storedRun) resumeStream(ctx context.Context) error {
 	return err
 }
 
-// keyAfter returns the key of the stream that succeeds the given jobs, which are newest first.
+// keyAfter returns the idempotency key for a stream's next job. earlier lists the stream's previous
+// jobs, newest first.
 func keyAfter(earlier []*pb.Job) string {
 	if len(earlier) == 0 {
 		return storedKey
@@ -216,27 +222,31 @@ func keyAfter(earlier []*pb.Job) string {
 	return storedKey + "-after-" + earlier[0].GetId()
 }
 
-// hasWorkLeft reports whether a run retries an ended job. Committed files are final, and so is a
-// result whose bad records the user accepts.
+// hasWorkLeft reports whether an ended job has work that a run should retry. A job in the state done can
+// only have bad records left. These aren't retried if the user passed --allow-bad, or if the workers
+// have already written the output files.
 func (s *storedRun) hasWorkLeft(job *pb.Job) bool {
 	return job.GetRetriable() && (!isDone(job) || s.readsResult() && !s.local.AllowBad)
 }
 
-// isFinished reports whether no later run needs the job.
+// isFinished reports whether the job can be removed from the store, because no later run needs it.
 func (s *storedRun) isFinished(job *pb.Job) bool {
 	if s.spec.GetFollow() != nil || !api.Ended(job.GetState()) { // the next run of a stream needs its checkpoint
 		return false
 	}
-	// If a retry still finds files missing or changed, the next run starts over.
+	// A job is hopeless if it was retried and still can't read its input. Removing it lets the next run
+	// start over.
 	class := job.GetFailureClass()
 	hopeless := s.retried && (class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE)
 	if s.hasWorkLeft(job) && job.GetStats().GetBatchesDone() > 0 && !hopeless {
 		return false
 	}
-	return !s.undelivered || errors.Is(s.Output.Err(), syscall.EPIPE) // a reader that closes its pipe has enough
+	// A reader that has closed the pipe, such as head, doesn't want the rest of the result.
+	return !s.undelivered || errors.Is(s.Output.Err(), syscall.EPIPE)
 }
 
-// close cleans up after the cluster has stopped, and closes the store.
+// close keeps or removes the job as s.cleanup says, and closes the store. The embedded cluster must have
+// stopped.
 func (s *storedRun) close() (err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
 	defer cancel()

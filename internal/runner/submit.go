@@ -17,9 +17,10 @@ import (
 
 // Submission configures a job that runs on a cluster.
 type Submission struct {
-	// Key is the idempotency key; it may be empty.
+	// Key is the idempotency key: submitting again with the same key returns the same job. It may be
+	// empty.
 	Key string
-	// Request holds further options of the request, such as the user.
+	// Request holds further options for api.Client.Submit, such as the user's name.
 	Request []api.SubmitOption
 	// Upload sends the job's input, tables and programs to the cluster.
 	Upload bool
@@ -29,7 +30,7 @@ type Submission struct {
 	CancelOnInterrupt bool
 }
 
-// Submit submits a job to a cluster, and may change its spec.
+// Submit submits a job to a cluster. It may modify spec.
 func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submission, o Options) error {
 	r := newRun(client, spec, o)
 	if err := r.submitWithInputs(ctx, s); err != nil {
@@ -41,7 +42,7 @@ func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submiss
 	job := r.latest.Load()
 	err := r.followOnCluster(ctx, job, s.CancelOnInterrupt)
 	if r.Explain {
-		_ = client.Remove(ctx, job.GetId()) // otherwise the job stays in the list until it expires
+		_ = client.Remove(ctx, job.GetId()) // the job was only planned, so don't leave it in the cluster's job list
 	}
 	return r.end(ctx, err)
 }
@@ -87,7 +88,7 @@ func (r *run) submitToCluster(ctx context.Context, s Submission, more ...api.Sub
 	return r.submit(ctx, s.Key, append(more, s.Request...)...)
 }
 
-// submit sends the job to the coordinator, and stores the answer in r.latest.
+// submit sends r.spec to the coordinator, and stores the returned job in r.latest.
 func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
 	r.started = time.Now()
 	if r.Output.CanReset() {
@@ -103,7 +104,8 @@ func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOptio
 	return err
 }
 
-// checkClusterInputs fails if a job names pipes or earlier results that its workers can't get.
+// checkClusterInputs returns an error if a cluster's workers couldn't read one of the job's inputs: a
+// pipe, or the result of an earlier job. upload is true if the user passed --upload.
 func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 	isStream := spec.GetFollow() != nil
 	for pipe := range pipeInputs(spec) {
@@ -123,8 +125,8 @@ func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 	return nil
 }
 
-// makePathsAbsolute resolves a job's relative paths against the working directory, because they
-// mean nothing on another machine.
+// makePathsAbsolute resolves a job's relative paths against the working directory, because the workers
+// have a different working directory.
 func makePathsAbsolute(spec *pb.JobSpec) error {
 	workDir, err := os.Getwd()
 	if err != nil {
@@ -167,7 +169,7 @@ func ensureSource(spec *pb.JobSpec) *pb.Source {
 	return spec.Source
 }
 
-// replaceInput replaces a path among a job's input files and tables.
+// replaceInput changes each of the job's input files and tables whose path is old to path.
 func replaceInput(spec *pb.JobSpec, old, path string) {
 	for i, file := range spec.GetSource().GetFiles() {
 		if file == old {

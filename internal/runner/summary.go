@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// summarize records an ended job's wall time, and where its result is.
+// summarize adds an ended job's wall time and the location of its result to r.summary.
 func (r *run) summarize(job *pb.Job) {
 	r.summary.WallTime = durationpb.New(time.Since(r.started))
 	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {

@@ -22,12 +22,13 @@ import (
 const (
 	// cancelTimeout limits the time for cancelling a job whose upload has failed.
 	cancelTimeout = 5 * time.Second
-	// maxReasonBytes limits the reason for that cancellation.
+	// maxReasonBytes limits the length of the reason that is sent when a job is cancelled after a failed
+	// upload.
 	maxReasonBytes = 1_000
 )
 
-// submitWithUploads submits the job and sends its files. If the upload fails, it cancels the job.
-// folder holds the copies of pipes and earlier results.
+// submitWithUploads submits the job and uploads files. If the upload fails, it cancels the job. folder
+// holds the temporary copies of pipes and of earlier jobs' results.
 func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.Upload, folder string) (err error) {
 	declared := files
 	if s.Key != "" {
@@ -35,7 +36,8 @@ func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.U
 			return err
 		}
 	}
-	// The submission outlasts an interruption, because cancelling the job needs its ID.
+	// After an interruption, give the submission time to finish: it returns the ID that is needed to
+	// cancel the job.
 	submitting, stop := withGracePeriod(ctx, cancelTimeout)
 	defer stop()
 	if err := r.submitToCluster(submitting, s, api.With(declared)); err != nil || !r.latest.Load().GetUploading() {
@@ -54,14 +56,14 @@ func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.U
 	return err
 }
 
-// withGracePeriod returns a context that ends a grace period after ctx.
+// withGracePeriod returns a context that stays alive for the duration grace after ctx has ended.
 func withGracePeriod(ctx context.Context, grace time.Duration) (context.Context, func()) {
 	longer, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, func() { time.AfterFunc(grace, func() { cancel(context.Cause(ctx)) }) })
 	return longer, func() { stop(); cancel(nil) }
 }
 
-// upload sends the files that the job waits for.
+// upload sends files to the cluster for the submitted job, and emits progress events.
 func (r *run) upload(ctx context.Context, files []*pb.Upload) error {
 	var sent atomic.Int64
 	total := uploadBytes(files)
@@ -81,11 +83,12 @@ func uploadBytes(files []*pb.Upload) (total int64) {
 	return total
 }
 
-// withStablePaths returns the uploads as the job should declare them, and updates the spec to match.
+// withStablePaths returns the list of uploads with paths that are the same in every run, and changes
+// r.spec to use these paths.
 //
-// The coordinator accepts a repeated key only for an identical submission. The copy of a pipe or of
-// an earlier result has a random path and a new modification time in every run. So the job declares
-// it without a time, and under a path that derives from its content.
+// The coordinator accepts a repeated idempotency key only for an identical submission. But the temporary
+// copy of a pipe or of an earlier result has a random path and a new modification time in every run. So
+// each copy is listed without a time, and under a path made from the hash of its content.
 func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, error) {
 	declared := slices.Clone(files)
 	for i, file := range files {
@@ -94,7 +97,7 @@ func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, 
 		if !isCopy {
 			continue
 		}
-		if file.GetPath() == copyPath { // otherwise standard input is a file, whose own path is stable
+		if file.GetPath() == copyPath { // otherwise copyPath is a link to a real file, whose path is stable
 			sum, err := hashFile(copyPath)
 			if err != nil {
 				return nil, err
@@ -120,19 +123,19 @@ func hashFile(path string) ([]byte, error) {
 	return sum.Sum(nil), err
 }
 
-// uploadList collects the files that a job needs and its workers can't see.
+// uploadList collects the local files to upload with a job.
 type uploadList struct {
 	workDir  string
 	files    []*pb.Upload
-	numbers  map[string]uint32 // each file's index from 1, by its path with links resolved
-	programs map[string]bool   // the names of the programs' files
+	numbers  map[string]uint32 // maps a path (symbolic links resolved) to its position in files, from 1
+	programs map[string]bool   // the program files that are already listed, by path relative to workDir
 }
 
 func newUploadList(workDir string) *uploadList {
 	return &uploadList{workDir: workDir, numbers: map[string]uint32{}, programs: map[string]bool{}}
 }
 
-// collectUploads lists a job's input files, tables and programs.
+// collectUploads lists the local files to upload with a job: its input files, tables and programs.
 func collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Upload, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
@@ -148,7 +151,7 @@ func collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Upload, error)
 			u.add(uploadOf(f))
 		}
 	}
-	if spec.GetFollow() == nil { // a stream reloads its tables when they change
+	if spec.GetFollow() == nil { // a stream reloads its tables when they change, so it can't use uploaded copies
 		u.addTables(ctx, api.Tables(spec))
 	}
 	for _, stage := range api.Stages(spec) {
@@ -175,10 +178,12 @@ func (u *uploadList) add(file *pb.Upload) {
 	u.files = append(u.files, file)
 }
 
-// addTables adds the tables that exist on this machine. The workers may have the others.
+// addTables adds the files of the tables that exist on this machine. It skips other tables, because
+// their files may exist on the workers.
 func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table) {
 	for _, table := range tables {
-		files, _ := source.List(ctx, table.GetSource(), source.Options{}) // the job reports a missing table
+		// if the workers lack the table too, the job fails and says so
+		files, _ := source.List(ctx, table.GetSource(), source.Options{})
 		for _, f := range files {
 			file := uploadOf(f)
 			file.Table, file.TableName = true, table.GetName()
@@ -187,12 +192,13 @@ func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table) {
 	}
 }
 
-// addPrograms adds the files that a stage's program needs: the relative paths in its command, or a
-// Python file and the modules that it imports from its folder.
+// addPrograms adds the files that a stage's program needs. For a command, these are the words that start
+// with ./ or ../ and name a file. For a Python function, they are its file and the local modules that
+// the file imports.
 func (u *uploadList) addPrograms(stage *pb.Stage) error {
 	if path, function, ok := api.SplitPython(stage.GetPython()); ok {
 		if len(localImports(path)) == 0 {
-			return nil // the spec contains the file's text
+			return nil // nothing to upload: the spec already contains the Python file's text
 		}
 		if err := u.addWithImports(path); err != nil {
 			return err

@@ -14,7 +14,7 @@ import (
 
 // Cluster is the state of a cluster at one moment.
 type Cluster struct {
-	Jobs    []*pb.Job // that have not ended
+	Jobs    []*pb.Job // the jobs that have not ended
 	Workers *pb.ListWorkersResponse
 }
 
@@ -33,15 +33,15 @@ func (c Cluster) MarshalJSON() ([]byte, error) {
 	return json.Marshal(fields)
 }
 
-// Write writes the load, the jobs and the workers on a screen of the given size, in characters.
-// A size of 0 means no limit.
+// Write writes a summary line, a table of jobs and a table of workers. The output fits a screen of width
+// characters and height lines. A width or height of 0 means no limit.
 func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
 	if _, err := fmt.Fprintf(to, "%s\n\n", c.LoadLine()); err != nil {
 		return err
 	}
 	jobs, workers := c.Jobs, c.Workers.GetWorkers()
-	if height > 0 { // each table gets half of the lines, plus those that the other doesn't need
-		const otherLines = 7 // the load, titles, empty lines and the cursor's line
+	if height > 0 { // the two tables share the lines equally, unless one needs less than its half
+		const otherLines = 7 // the summary line, table headers, empty lines and the cursor's line
 		room := max(height-otherLines, 2)
 		forJobs := max(room/2, room-len(workers))
 		jobs = jobs[:min(len(jobs), forJobs)]
@@ -56,7 +56,7 @@ func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
 	return WorkerTable(workers).Write(to, width)
 }
 
-// LoadLine says how busy the cluster is.
+// LoadLine returns one line that says how busy the cluster is: its jobs, ready workers and busy slots.
 func (c Cluster) LoadLine() string {
 	ready, slots, running := 0, uint32(0), uint32(0)
 	for _, w := range c.Workers.GetWorkers() {
@@ -71,7 +71,8 @@ func (c Cluster) LoadLine() string {
 		Count(int64(c.Workers.GetWantedWorkers()), "worker", "workers"))
 }
 
-// Coordinator is the answer of the coordinator at one address, or the error of asking it.
+// Coordinator is the state that the coordinator at Address has reported, or the error if the request
+// failed.
 type Coordinator struct {
 	Address string
 	State   *pb.DescribeCoordinatorResponse // nil if there is an error

@@ -8,8 +8,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// WriteFailure writes a failure's message, and then the details that the message doesn't include.
-// what names the thing that failed. reword adapts the message to the client, for example by naming flags.
+// WriteFailure writes a failure's message, and then any details that the message doesn't include. The
+// parameter what names the thing that failed, such as "the job". The function reword edits the message
+// first, for example to replace job fields with flag names.
 func WriteFailure(to io.Writer, what string, f *pb.Failure, reword func(string) string) {
 	message := f.GetMessage()
 	fmt.Fprintf(to, "millrace: %s failed: %s\n", what, strings.TrimSpace(Indent(PlainLines(reword(message)), "  ")))
@@ -29,8 +30,8 @@ func WriteFailure(to io.Writer, what string, f *pb.Failure, reword func(string) 
 	}
 }
 
-// WriteSetAside writes how many records were set aside, and the first of them. more says where
-// to find the rest.
+// WriteSetAside writes how many bad records a job has set aside, and lists the first few. The text in
+// more tells the user where to find the rest.
 func WriteSetAside(to io.Writer, stats *pb.JobStats, more string) {
 	bad := stats.GetCounters().GetRecordsSkipped()
 	if bad == 0 {
@@ -50,7 +51,7 @@ func WriteBadRecords(to io.Writer, records []*pb.BadRecord) {
 	}
 }
 
-// Located is a bad record or a dead letter.
+// Located is a record with a position in an input file: a pb.BadRecord or a pb.DeadLetter.
 type Located interface {
 	GetFile() string
 	GetOffset() int64

@@ -12,17 +12,18 @@ import (
 )
 
 var (
-	// shellSyntax matches a word that only a shell interprets.
+	// shellSyntax matches a word that has a meaning only in a shell: a pipe, && or a redirection.
 	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
 	// placeholder matches GNU parallel's {}, {.}, {/}, {//} and {/.} at the start of a word or file name.
 	placeholder = regexp.MustCompile(`[\s/]\{/{0,2}\.?\}`)
 	// usesBraces matches programs that interpret {} themselves.
 	usesBraces = regexp.MustCompile(`\b(xargs|find|parallel|jq|[gm]?awk|perl|python3?)\b`)
-	// usageError matches a program's complaint about its arguments.
+	// usageError matches the messages that programs typically print for wrong arguments.
 	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
 )
 
-// CommandHint describes a likely mistake in one of the job's command lines, or is empty.
+// CommandHint describes a likely mistake in one of the job's command lines. It returns "" if it finds
+// none.
 func CommandHint(spec *pb.JobSpec) string {
 	for _, stage := range api.Stages(spec) {
 		line := stage.GetCommand()
@@ -43,10 +44,10 @@ func CommandHint(spec *pb.JobSpec) string {
 	return ""
 }
 
-// FailureHint suggests the next step after a job has failed, or is empty. It offers
-// --max-bad only if single records may be the cause. The spec may be nil.
+// FailureHint suggests what to do after a job has failed, or returns "". It suggests --max-bad only if
+// individual records may have caused the failure. The spec may be nil.
 func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
-	const cannotRun = 126 // a shell's exit status; 127 is "not found"
+	const cannotRun = 126 // shells exit with 126 if they can't run a program, and 127 if they can't find it
 	switch status, mistake := f.GetExitStatus(), CommandHint(spec); {
 	case status > 0 && mistake != "":
 		return mistake
@@ -73,8 +74,8 @@ func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
 	return ""
 }
 
-// FormatHint suggests --format if a query misses its columns because the input was read as lines.
-// Otherwise it is empty. The spec may be nil.
+// FormatHint suggests --format if a query failed to find its columns because the input was read as plain
+// lines. Otherwise it returns "". The spec may be nil.
 func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
 	if spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED || !strings.Contains(f.GetMessage(), `Candidate bindings: "line"`) {
 		return ""
@@ -86,10 +87,12 @@ func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
 	return input + " was read as lines of text: set its format with --format csv or --format json"
 }
 
-// RetryHint names the command that continues a failed job on a cluster, or is empty. file is the
-// single output file, if there was one: the job doesn't know it, so saving it takes a second command.
+// RetryHint returns a hint with the command that continues a failed job on a cluster, or "" if a retry
+// wouldn't help. If the user asked for a single output file, file is its path. The hint then adds a
+// second command that saves the result, because `millrace retry` doesn't know that path.
 func RetryHint(job *pb.Job, file string) string {
-	// A fatal error, such as one in a query, usually needs a changed job.
+	// After a fatal error, such as a mistake in a query, the job must be changed, so a retry wouldn't
+	// help.
 	if !job.GetRetriable() || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
 		return ""
 	}

@@ -14,7 +14,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// JobState returns a job's state as one word, which may also be uploading or paused.
+// JobState returns a job's state as one word. Besides the names of pb.JobState, it can return
+// "uploading" and "paused".
 func JobState(job *pb.Job) string {
 	if job.GetUploading() {
 		return "uploading"
@@ -52,7 +53,7 @@ func percent(stats *pb.JobStats) string {
 	return fmt.Sprintf("%d%%", 100*stats.GetPositionsDone()/stats.GetPositionsTotal())
 }
 
-// ago formats the age of an event in its largest unit: 3h ago.
+// ago formats the time from at to now in the largest unit that fits, such as "3h ago".
 func ago(at, now time.Time) string {
 	d := max(now.Sub(at), 0)
 	switch {
@@ -66,7 +67,8 @@ func ago(at, now time.Time) string {
 	return fmt.Sprintf("%dd ago", d/(24*time.Hour))
 }
 
-// Job describes a job, with one line for each known fact. waiting has the reasons why its work waits.
+// Job describes a job in labelled lines, such as its name, state and progress. waiting lists the reasons
+// why the job waits.
 func Job(job *pb.Job, waiting []string) string {
 	stats := job.GetStats()
 	counters := stats.GetCounters()
@@ -127,7 +129,7 @@ func timeLine(stats *pb.JobStats) string {
 	return text
 }
 
-// batchLine counts the batches, and lists retries separately.
+// batchLine formats a job's batch counts, such as "12 done, 2 running, 1 retried".
 func batchLine(stats *pb.JobStats) string {
 	text := Grouped(stats.GetBatchesDone()) + " done"
 	for _, more := range []struct {
@@ -144,7 +146,8 @@ func batchLine(stats *pb.JobStats) string {
 	return text
 }
 
-// keptLine says how long a result is kept, and how large it is.
+// keptLine says until when the cluster keeps a finished job's result, and how large the result is. It
+// returns "" if no result is kept.
 func keptLine(job *pb.Job) string {
 	if !job.GetKept() || job.GetState() != pb.JobState_JOB_STATE_DONE {
 		return ""
@@ -159,7 +162,8 @@ func keptLine(job *pb.Job) string {
 	return text
 }
 
-// slotTimes lists how a job used its slots. It omits uses of less than a millisecond.
+// slotTimes lists how much worker time a job spent in each category, such as "3s useful" and "1s
+// retried". It omits categories with less than a millisecond.
 func slotTimes(t *pb.SlotTime) (uses []string) {
 	for _, part := range []struct {
 		name string

@@ -12,25 +12,27 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// protocolJSON uses the field names of the .proto files, as job files do. It includes numbers,
-// strings and lists that have their zero value, so that scripts need no defaults.
+// protocolJSON encodes protobuf messages with the field names of the .proto files, which job files also
+// use. It includes numbers, strings and lists even if they are zero or empty, so that scripts needn't
+// handle missing fields.
 var protocolJSON = protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}
 
-// Message embeds a protocol message in a struct, slice or map that is written as JSON.
+// Message wraps a protobuf message, so that encoding/json encodes it correctly inside a struct, slice or
+// map.
 type Message struct{ proto.Message }
 
-// MarshalJSON encodes the message in the protocol's JSON mapping.
+// MarshalJSON encodes the message in protobuf's JSON format.
 func (m Message) MarshalJSON() ([]byte, error) { return protocolJSON.Marshal(m.Message) }
 
-// WriteJSON writes a value as indented JSON. A protocol message is written in the protocol's
-// JSON mapping, and any other value by the rules of encoding/json.
+// WriteJSON writes a value as indented JSON. A protobuf message is written in protobuf's JSON format,
+// and any other value by the rules of encoding/json.
 func WriteJSON(to io.Writer, v any) error { return writeJSON(to, v, "  ") }
 
 // WriteJSONLine is like WriteJSON, but writes a single line.
 func WriteJSONLine(to io.Writer, v any) error { return writeJSON(to, v, "") }
 
-// writeJSON passes messages through encoding/json too, because protojson varies its whitespace
-// from build to build.
+// writeJSON writes v as JSON with the given indent. Even protobuf messages go through encoding/json,
+// which normalizes their whitespace; protojson alone varies it from build to build.
 func writeJSON(to io.Writer, v any, indent string) error {
 	if m, ok := v.(proto.Message); ok {
 		v = Message{m}
@@ -46,8 +48,8 @@ func writeJSON(to io.Writer, v any, indent string) error {
 	return err
 }
 
-// escapeControls escapes the characters that JSON allows but terminals obey: C1 controls and
-// changes of the text's direction.
+// escapeControls escapes the characters that are valid in JSON but can manipulate a terminal: C1 control
+// codes, and the Unicode controls that change the direction of text.
 func escapeControls(text string) []byte {
 	escaped := make([]byte, 0, len(text))
 	for _, r := range text {

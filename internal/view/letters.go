@@ -18,16 +18,18 @@ type LetterGroups struct {
 	byFingerprint map[string]*letterGroup
 }
 
-// letterGroup counts the letters with similar errors, and describes the first of them.
+// letterGroup counts the dead letters that have similar errors. All fields but count describe the
+// group's first dead letter.
 type letterGroup struct {
 	count   int64
-	number  int64 // in the job, from 1
+	number  int64 // the position among all of the job's dead letters, from 1
 	file    string
 	offset  int64
 	message string
 }
 
-// Add adds the job's next letter.
+// Add counts a dead letter in the group for its error. Call it for each of the job's dead letters, in
+// order.
 func (l *LetterGroups) Add(letter *pb.DeadLetter) {
 	l.letters++
 	fingerprint := api.Fingerprint(letter.GetFailure())
@@ -43,7 +45,7 @@ func (l *LetterGroups) Add(letter *pb.DeadLetter) {
 	g.count++
 }
 
-// Shared reports whether any group has more than one letter.
+// Shared reports whether any group has more than one dead letter.
 func (l *LetterGroups) Shared() bool { return l.letters > int64(len(l.groups)) }
 
 // Table lists the groups, largest first.
@@ -66,7 +68,7 @@ func offsetText(offset int64) string {
 	return strconv.FormatInt(offset, 10)
 }
 
-// Letter describes a dead letter: its place, its error and its record.
+// Letter describes a dead letter: its position in the input, its error and its record.
 func Letter(letter *pb.DeadLetter) string {
 	var b strings.Builder
 	f := letter.GetFailure()
@@ -97,7 +99,8 @@ func IsTruncated(letter *pb.DeadLetter) bool {
 	return int64(len(api.LetterRecord(letter))) < letter.GetRecordBytes()
 }
 
-// LettersHint names the command that lists a job's dead letters, or says that they were dropped.
+// LettersHint returns a hint with the command that lists a job's dead letters. If the dead letters were
+// dropped, the hint says so instead.
 func LettersHint(job *pb.Job) string {
 	if job.GetDeadLettersDropped() {
 		return "the dead letters were dropped"

@@ -12,7 +12,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Plan describes a job's plan, and the reasons why its work waits.
+// Plan describes a job's execution plan. If the job has not ended, it also says how batches are sized
+// and why the job waits.
 func Plan(explained *pb.ExplainJobResponse, job *pb.Job) string {
 	var b strings.Builder
 	if explained.GetPlan() != nil {
@@ -40,7 +41,8 @@ func writeSentences(to io.Writer, heading string, sentences []string) {
 	}
 }
 
-// extraNotes returns the distinct notes that are not also the reason of a stage.
+// extraNotes returns a job's notes without duplicates. It omits the notes that the plan already shows as
+// a stage's reason.
 func extraNotes(notes []string, plan *pb.Plan) []string {
 	var extra []string
 	for _, note := range notes {
@@ -72,7 +74,8 @@ func writePlan(to io.Writer, explained *pb.ExplainJobResponse) {
 	writeColumns(to, plan.GetResultColumns())
 }
 
-// writeSource describes the job's source, if a stage reads it. The fragments of tables follow the source's.
+// writeSource describes the job's main input, if any stage reads it. fragments is the total number of
+// the plan's input files. The plan lists the files of the main input first, and then those of tables.
 func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 	read := len(plan.GetStages()) == 0
 	if len(plan.GetScans()) > 0 {
@@ -97,7 +100,8 @@ func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 	writeColumns(to, plan.GetColumns())
 }
 
-// streamLine returns a stream's format and the names of its inputs.
+// streamLine describes a stream's input: its format and the names of the inputs in shown. inputs is the
+// total number of inputs, which may exceed len(shown).
 func streamLine(plan *pb.Plan, shown []*pb.Fragment, inputs int64) string {
 	line, before := api.ShortName(plan.GetFormat()), " from "
 	for _, input := range shown {
@@ -111,7 +115,7 @@ func streamLine(plan *pb.Plan, shown []*pb.Fragment, inputs int64) string {
 	return line
 }
 
-// maxColumns is the most columns that a plan lists.
+// maxColumns is the most columns that writeColumns lists by name.
 const maxColumns = 50
 
 func writeColumns(to io.Writer, columns []*pb.Column) {
@@ -128,7 +132,8 @@ func writeColumns(to io.Writer, columns []*pb.Column) {
 	fmt.Fprintf(to, "  columns: %s\n", strings.Join(names, ", "))
 }
 
-// writeChainInput completes the heading of a stage in a chain with its input and its reason.
+// writeChainInput finishes a stage's heading line by saying what the stage reads, and adds the planner's
+// reason for the stage. It is used for linear plans (see isChain).
 func writeChainInput(to io.Writer, stage *pb.StagePlan) {
 	input := "reads the source, " + cutLine(stage.GetCut())
 	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
@@ -140,7 +145,8 @@ func writeChainInput(to io.Writer, stage *pb.StagePlan) {
 	}
 }
 
-// writeReads completes the heading of a stage in a tree with the names that its queries have for their inputs.
+// writeReads finishes a stage's heading line by saying where each table in the stage's queries comes
+// from, such as "batch is from stage 2". It is used for plans that are drawn as a tree.
 func writeReads(to io.Writer, stage *pb.StagePlan) {
 	var names []string
 	if table := stage.GetScan().GetTable(); table != nil {
@@ -169,7 +175,8 @@ func writeSteps(to io.Writer, stage *pb.StagePlan) {
 	}
 }
 
-// nameSuffix returns a stage's name in parentheses. It is empty for a default name, which is a number.
+// nameSuffix returns a stage's name in parentheses. It returns "" if the stage has no name, or only its
+// default name, which is a number.
 func nameSuffix(name string) string {
 	if _, err := strconv.Atoi(name); name == "" || err == nil {
 		return ""
@@ -177,7 +184,7 @@ func nameSuffix(name string) string {
 	return " (" + Plain(name) + ")"
 }
 
-// cutLine describes how the source is split into batches.
+// cutLine describes how a stage's input is split into batches.
 func cutLine(cut *pb.Cut) string {
 	if cut.GetSerial() {
 		return "continuously, on one worker"

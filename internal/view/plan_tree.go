@@ -10,14 +10,15 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// isChain reports whether each stage reads only the source or the previous stage. Such a plan needs no tree.
+// isChain reports whether a plan is linear: each stage reads only the job's input or the previous stage.
+// Other plans are drawn as a tree.
 func isChain(plan *pb.Plan) bool {
 	return !slices.ContainsFunc(plan.GetStages(), func(s *pb.StagePlan) bool {
 		return len(s.GetReads()) > 0 || s.GetScan().GetTable() != nil || len(wholeTables(s)) > 0
 	})
 }
 
-// wholeTables returns the tables whose files each batch of a stage reads completely.
+// wholeTables returns the stage's tables that come from files. Every batch reads these tables in full.
 func wholeTables(stage *pb.StagePlan) (tables []*pb.Table) {
 	for _, step := range stage.GetSteps() {
 		for _, t := range step.GetSql().GetTables() {
@@ -36,21 +37,22 @@ func isOneBatch(stage *pb.StagePlan) bool {
 	return stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT || stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE
 }
 
-// tree draws a plan from its last stage down to its files.
+// tree draws a plan as a tree. The last stage is the root, and the input files are the leaves.
 type tree struct {
 	to    io.Writer
 	plan  *pb.Plan
-	drawn map[int]bool // by stage number
+	drawn map[int]bool // the numbers of the stages that are already drawn
 }
 
 // branch is one input of a stage: files, or an earlier stage.
 type branch struct {
-	how   string
-	files string
-	stage int // from 1; 0 for files
+	how   string // how the stage receives the input, such as "split" or "broadcast"
+	files string // a description of the input files; empty if the input is a stage
+	stage int    // the number of the earlier stage, from 1; 0 if the input is files
 }
 
-// writeTree draws every stage once. A stage that no other stage reads starts a tree of its own.
+// writeTree draws a plan as a tree, in which each stage is described once. A stage whose output no other
+// stage reads is the root of a separate tree.
 func writeTree(to io.Writer, plan *pb.Plan) {
 	t := tree{to, plan, map[int]bool{}}
 	fmt.Fprintln(to, "plan:")
@@ -61,7 +63,8 @@ func writeTree(to io.Writer, plan *pb.Plan) {
 	}
 }
 
-// draw writes a stage after the text lead, and its reason and inputs after indent.
+// draw writes stage number n and, recursively, its inputs. The stage's first line starts with lead, and
+// the lines below it start with indent.
 func (t tree) draw(n int, lead, indent string) {
 	if t.drawn[n] || n > len(t.plan.GetStages()) {
 		fmt.Fprintf(t.to, "%sstage %d (see above)\n", lead, n)
@@ -87,7 +90,7 @@ func (t tree) draw(n int, lead, indent string) {
 	}
 }
 
-// batchesLine says how a stage's work is divided.
+// batchesLine says how a stage's work is divided into batches.
 func batchesLine(stage *pb.StagePlan) string {
 	switch {
 	case repeatOf(stage) != nil:
@@ -128,8 +131,9 @@ func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
 	return branches
 }
 
-// producer returns the stage to draw for a reader's input. The final state of an iteration comes from
-// the end of its round.
+// producer returns the number of the stage to draw as an input of stage reader, which reads stage from.
+// That is normally from itself. If from computes the state of a loop that ends before reader, it is the
+// stage that repeats the loop.
 func (t tree) producer(from, reader int) int {
 	for i, stage := range t.plan.GetStages()[:reader-1] {
 		if step := repeatOf(stage); step != nil && int(step.GetAfter()) == from {
@@ -139,7 +143,8 @@ func (t tree) producer(from, reader int) int {
 	return from
 }
 
-// repeatOf returns the step with which a stage ends a round, or nil.
+// repeatOf returns the stage's last step if that step repeats earlier stages in a loop, and otherwise
+// nil.
 func repeatOf(stage *pb.StagePlan) *pb.RepeatStep {
 	if steps := stage.GetSteps(); len(steps) > 0 {
 		return steps[len(steps)-1].GetRepeat()
@@ -147,8 +152,8 @@ func repeatOf(stage *pb.StagePlan) *pb.RepeatStep {
 	return nil
 }
 
-// scanLine names the files that a stage scans. An explained plan has only its first fragments, so
-// the size of later tables is unknown.
+// scanLine describes the files that a stage reads. The coordinator sends only the first files of a plan,
+// so the size of a table may be incomplete or missing.
 func (t tree) scanLine(scan *pb.Scan) string {
 	table := scan.GetTable()
 	if table == nil {
@@ -160,7 +165,8 @@ func (t tree) scanLine(scan *pb.Scan) string {
 	return "table " + Plain(table.GetName()) + ": " + filesLine(table.GetFiles(), shown, int64(scan.GetCount()))
 }
 
-// sourceName names the source, which is a table in a job without an input.
+// sourceName returns the label for the job's main input. If the job names no input files, one of its
+// tables serves as the main input, and the label names that table.
 func sourceName(plan *pb.Plan) string {
 	if plan.GetTable() == nil {
 		return "the source"
@@ -168,7 +174,8 @@ func sourceName(plan *pb.Plan) string {
 	return "table " + Plain(plan.GetTable().GetName()) + " (the source)"
 }
 
-// filesLine gives the number, size and format of files, of which only the first may be shown.
+// filesLine describes a set of files by their number, size and format. files is their number, and shown
+// may list only the first of them. The size is then given as "at least".
 func filesLine(plan *pb.Plan, shown []*pb.Fragment, files int64) string {
 	line := Count(files, "file", "files") + ", "
 	var bytes int64
@@ -187,7 +194,8 @@ func filesLine(plan *pb.Plan, shown []*pb.Fragment, files int64) string {
 	return line
 }
 
-// exchangeName says how records get to the batches of a stage.
+// exchangeName names the way in which an earlier stage's records are distributed to the batches of
+// stage, such as "hash exchange" or "broadcast".
 func exchangeName(read *pb.Read, stage *pb.StagePlan) string {
 	key := ""
 	if read.GetKey() != "" {

@@ -10,7 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// RunningTable lists the batches that are leased to workers.
+// RunningTable lists the batches that workers are running.
 func RunningTable(running []*pb.RunningBatch) *Table {
 	t := &Table{Columns: []Column{
 		{Title: "BATCH", Right: true}, {Title: "ATTEMPT", Right: true, Optional: 3}, {Title: "WORKER"}, {Title: "DOES", Optional: 2}, {Title: "STAGE", Optional: 4},
@@ -35,7 +35,8 @@ func timeCell(d *durationpb.Duration) string {
 	return Duration(max(d.AsDuration(), time.Millisecond))
 }
 
-// readsCell returns the range of a batch's first file, and the number of further files.
+// readsCell describes a batch's input: its first file, the range that it reads there, and the number of
+// further files.
 func readsCell(b *pb.RunningBatch) string {
 	p := b.GetPlace()
 	if p == nil {

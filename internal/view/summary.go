@@ -10,8 +10,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Summary returns the lines that are printed after a job: its important notes, where its result
-// is, and its time, input and retries.
+// Summary returns the lines to print after a job has ended. They give the job's important notes, the
+// location of its result, its wall time, the size of its input and the number of retries.
 func Summary(summary *pb.Summary) string {
 	var b strings.Builder
 	job, stats := summary.GetJob(), summary.GetJob().GetStats()

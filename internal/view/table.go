@@ -10,14 +10,14 @@ import (
 // Column is a column of a Table.
 type Column struct {
 	Title string
-	// Optional ranks the columns that a narrow table may omit: the highest rank goes first.
-	// A column of rank 0 is always shown.
+	// Optional ranks the columns that may be omitted if the table is too wide. Columns with a higher
+	// rank are omitted first. A column of rank 0 is always shown.
 	Optional int
 	Right    bool // align to the right, for numbers
 }
 
-// Table is a text table that fits a given width. It omits optional columns first, and then
-// clips the widest ones.
+// Table is a text table that can shrink to a given width. To fit, it first omits optional columns, and
+// then shortens the text in the widest columns.
 type Table struct {
 	Columns []Column
 	Rows    [][]string
@@ -27,9 +27,10 @@ type Table struct {
 func (t *Table) Add(cells ...string) { t.Rows = append(t.Rows, cells) }
 
 const (
-	// MinWidth is the width below which no text is clipped, in characters.
+	// MinWidth is the smallest width to which text is shortened, in characters.
 	MinWidth = 8
-	// maxReserved is the most width that one text column may take from optional columns.
+	// maxReserved is the most width that fit counts for a text column when it decides which optional
+	// columns to show. So a long text is shortened before other columns are omitted.
 	maxReserved = 24
 	// gap separates two columns.
 	gap = "  "
@@ -51,8 +52,8 @@ func (t *Table) Write(to io.Writer, width int) error {
 	return err
 }
 
-// Shown returns the indexes of the columns that are shown when width is no limit: all but the
-// optional columns that are empty.
+// Shown returns the indexes of the columns to show if the width is unlimited. It omits only the optional
+// columns whose cells are all empty.
 func (t *Table) Shown() []int {
 	shown, _ := t.fit(0)
 	return shown
@@ -61,7 +62,7 @@ func (t *Table) Shown() []int {
 // fit returns the indexes of the columns to show, and the width of every column.
 func (t *Table) fit(width int) (shown []int, widths []int) {
 	widths = make([]int, len(t.Columns))
-	var wanted []int // all columns but the optional ones that are empty
+	var wanted []int // the indexes of all columns, except empty optional ones
 	for i, c := range t.Columns {
 		widths[i] = utf8.RuneCountInString(c.Title)
 		empty := len(t.Rows) > 0

@@ -1,7 +1,6 @@
-// Package view turns the protocol's messages about jobs, plans and workers into text: tables
-// and reports for people, and JSON for programs. It decides the wording and the layout, and
-// removes control characters from text that others supplied. It calls no coordinator, and
-// writes only to the io.Writer that it is given.
+// Package view turns protobuf messages about jobs, plans and workers into text: tables and reports for
+// people, and JSON for programs. It decides the wording and the layout, and replaces control characters
+// in untrusted text. Its only I/O is writing to the io.Writer that it is given.
 package view
 
 import (
@@ -62,8 +61,8 @@ func Duration(d time.Duration) string {
 	return d.String()
 }
 
-// Plain makes one line of untrusted text safe to print. It replaces control characters, which
-// a terminal would obey, with question marks.
+// Plain makes one line of untrusted text safe to print. It replaces control characters with question
+// marks, so that the text can't manipulate a terminal.
 func Plain(text string) string { return strings.Map(graphic, text) }
 
 // PlainLines is like Plain, but keeps newlines and tabs.

@@ -30,7 +30,8 @@ func WorkerTable(workers []*pb.Worker) *Table {
 	return t
 }
 
-// opinion names a worker's health according to its session or to gossip.
+// opinion formats a worker's health, as judged by the worker's connection to the coordinator or by the
+// gossip protocol. It returns "none" if the health is unknown.
 func opinion(o protoreflect.Enum) string { return cmp.Or(api.ShortName(o), "none") }
 
 func number(n uint32) string { return strconv.FormatUint(uint64(n), 10) }

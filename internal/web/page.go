@@ -17,24 +17,24 @@ var pageTemplate = template.Must(template.ParseFS(files, "web.html"))
 
 // page is the data for pageTemplate.
 type page struct {
-	Title string
-	Home  string // the path of the first page
-	Ask   bool   // ask for the key
-	Live  bool   // reload every two seconds
-	Fault string
-	Line  string
-	Of    *pb.JobStats // a job's progress
-	Logs  string       // the link to a job's logs
-	Parts []section
+	Title     string
+	Home      string       // the URL path of the home page
+	AskForKey bool         // show the form that asks for the site's secret key (Site.Key)
+	Live      bool         // make the browser reload the page every two seconds
+	Fault     string       // an error message to show
+	Load      string       // the cluster's load, shown in the page's header
+	Stats     *pb.JobStats // the statistics for the progress bar; nil except on a job's page
+	Logs      string       // the link to a job's logs
+	Parts     []section
 }
 
-// section is a part of a page: a table, or a text as the commands print it.
+// section is a part of a page. It holds either a table or preformatted text.
 type section struct {
 	Title, Text string
 	Table       *htmlTable
 }
 
-// htmlTable is a view.Table for the template.
+// htmlTable is a view.Table in the form that the HTML template needs.
 type htmlTable struct {
 	Columns []htmlColumn
 	Rows    [][]htmlCell
@@ -50,7 +50,8 @@ type htmlCell struct {
 	Right      bool
 }
 
-// htmlTableOf converts a table. If link is not nil, it turns the text of each first cell into a URL.
+// htmlTableOf converts a view.Table for the HTML template. If link is not nil, the first cell of each
+// row becomes a link, whose URL is link(text of the cell).
 func htmlTableOf(t *view.Table, link func(string) string) *htmlTable {
 	shown := t.Shown()
 	v := &htmlTable{}

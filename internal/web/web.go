@@ -20,24 +20,25 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// Site is the pages of one cluster.
+// Site serves the web pages of one cluster.
 type Site struct {
-	// Key is the secret that a browser must know.
+	// Key is the secret that every request must include in its URL.
 	Key    string
 	Client *api.Client
-	// State returns the cluster's live jobs and its workers.
+	// State returns the cluster's workers and the jobs that have not ended.
 	State func(context.Context) (view.Cluster, error)
-	// JobReport describes a job as millrace get does.
+	// JobReport describes a job in the same text as `millrace get`. waiting lists the reasons why the
+	// job waits.
 	JobReport func(job *pb.Job, waiting []string) string
-	// CallError adds advice to the error of a call to the coordinator.
+	// CallError takes the error of a failed call to the coordinator, and adds advice for the user.
 	CallError func(context.Context, error) error
 }
 
-// Home returns the path of the first page.
+// Home returns the URL path of the home page, which includes the secret key.
 func (s *Site) Home() string { return "/" + s.Key + "/" }
 
-// Handler serves the pages. It requires the key as the first part of the path. The key is not in a
-// cookie, because browsers send a cookie to every port of a host.
+// Handler serves the pages. Each URL path must start with the secret s.Key. A cookie would leak the key,
+// because browsers send a cookie to every port of a host.
 func (s *Site) Handler() http.Handler {
 	pages := http.StripPrefix("/"+s.Key, s.pages())
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -47,7 +48,9 @@ func (s *Site) Handler() http.Handler {
 		host := (&url.URL{Host: r.Host}).Hostname()
 		first, _, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
 		switch {
-		case !identity.IsLocal(net.JoinHostPort(host, "")): // DNS rebinding: a foreign name points to this machine
+		// Accept only local host names. This stops DNS rebinding, where an attacker's name resolves to
+		// this machine.
+		case !identity.IsLocal(net.JoinHostPort(host, "")):
 			http.Error(w, "use the address that millrace web printed", http.StatusMisdirectedRequest)
 		case s.isKey(first):
 			pages.ServeHTTP(w, r)
@@ -56,7 +59,7 @@ func (s *Site) Handler() http.Handler {
 		case r.URL.Path == "/web.css":
 			http.FileServerFS(files).ServeHTTP(w, r)
 		default:
-			render(w, http.StatusUnauthorized, &page{Title: "Millrace", Home: "/", Ask: true})
+			render(w, http.StatusUnauthorized, &page{Title: "Millrace", Home: "/", AskForKey: true})
 		}
 	})
 }
@@ -70,7 +73,8 @@ func (s *Site) isKey(key string) bool {
 	return subtle.ConstantTimeCompare([]byte(key), []byte(s.Key)) == 1
 }
 
-// pages routes the requests whose key has been checked and removed.
+// pages returns the router for the site's pages. It expects requests whose secret key has already been
+// checked and removed from the path.
 func (s *Site) pages() http.Handler {
 	mux := http.NewServeMux()
 	handle := func(pattern string, build func(*http.Request) (*page, error)) {
@@ -104,7 +108,7 @@ func (s *Site) clusterPage(r *http.Request) (*page, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &page{Title: "Millrace", Live: true, Line: cluster.LoadLine(), Parts: []section{
+	return &page{Title: "Millrace", Live: true, Load: cluster.LoadLine(), Parts: []section{
 		{Title: "Jobs", Table: htmlTableOf(view.JobTable(jobs, time.Now()), func(id string) string { return s.Home() + "jobs/" + url.PathEscape(id) })},
 		{Title: "Workers", Table: htmlTableOf(view.WorkerTable(cluster.Workers.GetWorkers()), nil)},
 	}}, nil
@@ -123,7 +127,7 @@ func (s *Site) jobPage(r *http.Request) (*page, error) {
 	}
 	p := &page{
 		Title: job.GetId() + " " + view.JobState(job), Live: !api.Ended(job.GetState()),
-		Of: job.GetStats(), Logs: path.Base(r.URL.Path) + "/logs",
+		Stats: job.GetStats(), Logs: path.Base(r.URL.Path) + "/logs",
 		Parts: []section{{Text: s.JobReport(job, explained.GetWaiting())}},
 	}
 	if p.Live {

@@ -1,6 +1,6 @@
-// Package early makes `millrace run` start faster. It delays the first garbage collection, and opens a
-// query's database while Go initializes the other packages. It imports little, so that it is
-// initialized before them.
+// Package early makes `millrace run` start faster. It delays the first garbage collection, and opens
+// DuckDB while Go is still initializing other packages. It has few imports, so that Go initializes it
+// early.
 package early
 
 import (
@@ -11,10 +11,12 @@ import (
 
 // These are values of GOGC: the growth of the heap, in percent, that starts a garbage collection.
 const (
-	// firstGC applies until the first collection. It multiplies Go's minimum heap of 4 MiB.
+	// firstGC applies until the first garbage collection. Go scales its minimum heap of 4 MiB by
+	// GOGC/100, so that collection starts at 32 MiB.
 	firstGC = 800
-	// runGC applies afterwards. With Go's default of 100, collections would take a tenth of the time
-	// of a job with small batches, and would delay a stream's results.
+	// runGC applies after the first garbage collection. With Go's default of 100, a job with small
+	// batches would spend a tenth of its time on garbage collection, and a stream's results would be
+	// delayed.
 	runGC = 200
 )
 

@@ -10,8 +10,9 @@ import (
 )
 
 func init() {
-	if slices.Contains(os.Args, "run") && slices.Contains(os.Args, "--sql") { // a wrong guess only wastes a database
+	// Guess from the raw arguments whether a query will run. A wrong guess only opens DuckDB needlessly.
+	if slices.Contains(os.Args, "run") && slices.Contains(os.Args, "--sql") {
 		startup.OpenAhead()
-		DelayCollection() // a collection would take the core that opens the database
+		DelayCollection() // garbage collection would compete for CPU with the goroutine that opens DuckDB
 	}
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/cli/settings"
 )
 
-// Flags holds the job flags of one command. Only the flags on the command line are applied: they
-// override their fields in a job file, and the file's other fields stay.
+// Flags holds the flags with which one command describes a job. A flag that the user gives overrides the
+// matching field of a job file. All other fields keep their values from the file.
 type Flags struct {
 	cmd *cobra.Command
 	all []*jobFlag
@@ -28,7 +28,8 @@ type Flags struct {
 // jobFlag is a flag that sets a field of a job.
 type jobFlag struct {
 	name string
-	// field is the path of the field, such as stages[].sql. It is empty if the flag sets several fields.
+	// field is the path of the JobSpec field that the flag sets, such as stages[].sql. It is empty if
+	// the flag sets several fields.
 	field  string
 	parsed any
 	apply  func(spec *pb.JobSpec, parsed any)
@@ -37,8 +38,8 @@ type jobFlag struct {
 // shorthands are the one-letter names of job flags.
 var shorthands = map[string]string{"format": "f", "output": "o"}
 
-// flag adds a flag that sets the field at path to the result of parse. The help shows kind as the
-// placeholder for the value.
+// flag adds a command-line flag to f. The flag's value is converted by parse, and stored in the JobSpec
+// field at path. The help shows kind as the placeholder for the value.
 func flag[T any](f *Flags, name, path, kind, usage string, parse func(string) (T, error)) *jobFlag {
 	added := &jobFlag{name: name, field: path, apply: func(spec *pb.JobSpec, v any) { setField(spec.ProtoReflect(), path, v) }}
 	f.all = append(f.all, added)
@@ -59,8 +60,8 @@ func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
 	}
 }
 
-// setField sets the field at a path, and creates missing parent messages. A map keeps its other
-// entries, and a list is replaced.
+// setField sets the field of m at a dotted path, such as source.format, and creates missing parent
+// messages. For a map field, it adds the entries of v. For a list field, it replaces the whole list.
 func setField(m protoreflect.Message, path string, v any) {
 	name, rest, nested := strings.Cut(path, ".")
 	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
@@ -81,7 +82,8 @@ func setField(m protoreflect.Message, path string, v any) {
 	}
 }
 
-// fieldAt returns the job's field at a path. It panics if there is none.
+// fieldAt returns the descriptor of the JobSpec field at a path such as stages[].sql. It panics if there
+// is none.
 func fieldAt(path string) (field protoreflect.FieldDescriptor) {
 	message := (&pb.JobSpec{}).ProtoReflect().Descriptor()
 	for name := range strings.SplitSeq(strings.ReplaceAll(path, "[]", ""), ".") {
@@ -93,7 +95,8 @@ func fieldAt(path string) (field protoreflect.FieldDescriptor) {
 	return field
 }
 
-// field adds a flag whose parser is chosen by the type of its field.
+// field adds a flag for the JobSpec field at path. The field's type determines how the flag's value is
+// parsed.
 func (f *Flags) field(name, path, usage string) *jobFlag {
 	field := fieldAt(path)
 	switch kind := field.Kind(); {
@@ -136,7 +139,8 @@ func (f *Flags) boolean(name, path, usage string) *jobFlag {
 	return added
 }
 
-// enum adds a flag that takes the short names of an enum's values, except the excluded names.
+// enum adds a flag for an enum field. The flag accepts the short names of the enum's values, such as csv
+// for FORMAT_CSV, except the names in excluded.
 func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
 	enum := fieldAt(path).Enum()
 	names := slices.DeleteFunc(api.ShortNames(enum), func(name string) bool { return slices.Contains(excluded, name) })
@@ -148,7 +152,7 @@ func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
 		return number, nil
 	})
 	if err := f.cmd.RegisterFlagCompletionFunc(name, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp)); err != nil {
-		panic(err) // the flag was just added
+		panic(err) // can't happen: the flag exists, and has no completion yet
 	}
 	return added
 }
@@ -191,7 +195,7 @@ func (f *Flags) list(name, path, kind, usage string) {
 	})
 }
 
-// byteEscape matches the escapes for bytes that are hard to type in a shell.
+// byteEscape matches \t and \xNN, the escapes for bytes that are hard to type in a shell.
 var byteEscape = regexp.MustCompile(`\\t|\\x[[:xdigit:]]{2}`)
 
 // unescape turns the escapes \t and \xNN, and the word "tab", into bytes. Other backslashes stay.

@@ -18,10 +18,10 @@ import (
 
 // Job is the job that a command line describes.
 type Job struct {
-	// Spec has passed api.Check.
+	// Spec is the job's specification, already validated by api.Check.
 	Spec *pb.JobSpec
-	// OutputFile is the file of -o out.parquet, which the client writes. It is empty if the result
-	// goes to a folder or to standard output.
+	// OutputFile is the path of a single output file, as in -o out.parquet. The client writes this file.
+	// It is empty if the result goes to a folder or to standard output.
 	OutputFile string
 	// Overwrite allows the client to replace OutputFile.
 	Overwrite bool
@@ -29,8 +29,9 @@ type Job struct {
 	Warning string
 }
 
-// Parse builds the job from the parsed flags and the command's arguments: an optional job file, and
-// then the input paths. Every error is a usage error. An invalid job returns api.Faults.
+// Parse builds the job from the parsed flags and the command's arguments: an optional job file, and then
+// the input paths. Any error means that the user's command is wrong. If the job fails validation, the
+// error is an api.Faults.
 func (f *Flags) Parse(args []string) (*Job, error) {
 	if f.countGiven(Processors...) > max(f.countGiven("mapper", "reducer"), 1) {
 		return nil, errors.New("use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file")
@@ -44,7 +45,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 		f.fromFile, args = true, args[1:]
 	}
 	if len(args) > 0 {
-		s := ensureSource(spec) // the job file's format options stay
+		s := ensureSource(spec) // replace the job file's input, but keep its format options
 		s.Files, s.Stdin, s.Records, s.Range = args, false, nil, nil
 	}
 	f.apply(spec)
@@ -73,7 +74,8 @@ func (f *Flags) jobFileAsInput(inputs []string) string {
 	if f.fromFile || len(inputs) != 1 || !IsJobFile(inputs[0]) {
 		return ""
 	}
-	// The YAML parser needs minutes to describe a syntax error in a long line of JSON data.
+	// Skip large files, which are probably data. On a long line of JSON, the YAML parser can take
+	// minutes to report a syntax error.
 	const usualJobBytes = 8 << 10
 	if info, err := os.Stat(inputs[0]); err != nil || !info.Mode().IsRegular() || info.Size() > usualJobBytes {
 		return ""

@@ -28,11 +28,12 @@ func Add(cmd *cobra.Command) *Flags {
 // Processors lists the flags that create the job's stages.
 var Processors = []string{"sql", "command", "python", "function", "mapper", "reducer"}
 
-// apply sets the field of each flag on the command line, in the order in which the flags were added.
-// Processors come first, because other flags set options of their stages.
+// apply copies the value of each flag that the user gave into spec, in the order in which the flags were
+// defined. The flags that create stages, such as --sql, come first, because other flags set options of
+// those stages.
 func (f *Flags) apply(spec *pb.JobSpec) {
 	if f.anyGiven("batches", "batch-records", "batch-bytes") {
-		b := ensureBatching(spec) // these three exclude each other, so a flag replaces the job file's choice
+		b := ensureBatching(spec) // a job has only one of these three sizes, so clear the job file's choice
 		b.Batches, b.Records, b.Bytes = 0, 0, 0
 	}
 	for _, flag := range f.all {
@@ -179,8 +180,8 @@ func lastUserCode(spec *pb.JobSpec) []*pb.Stage {
 	return stages[max(len(stages)-1, 0):]
 }
 
-// stagesOf returns the matching stages. Without a match it returns the first stage, so that
-// api.Check reports the misplaced option.
+// stagesOf returns the stages that match a predicate. If none match, it returns the first stage. A flag
+// then sets its option on a stage of the wrong kind, and api.Check reports the mistake.
 func stagesOf(spec *pb.JobSpec, is func(*pb.Stage) bool) []*pb.Stage {
 	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool { return !is(s) })
 	if len(stages) == 0 {

@@ -9,7 +9,7 @@ import (
 
 // mapReduce adds --mapper and --reducer, which run programs as Hadoop Streaming does.
 func (f *Flags) mapReduce() {
-	// These flags create whole stages, so their field path is empty.
+	// These flags create whole stages instead of setting one field, so they pass "" as the field's path.
 	mapper := flag(f, "mapper", "", "command", "run a shell command for each file or batch; it writes lines of key, tab and value (default cat)", shellCommand)
 	mapper.apply = func(s *pb.JobSpec, v any) { setField(mapReduceStages(s)[0].ProtoReflect(), "command", v) }
 	reducer := flag(f, "reducer", "", "command", "run a shell command over the mapper's lines, sorted by key, as in Hadoop Streaming (default cat)", shellCommand)
@@ -23,8 +23,8 @@ func shellCommand(text string) (string, error) {
 	return text, nil
 }
 
-// mapReduceStages returns a job's mapper and reducer. If they are missing, it creates both with
-// the command cat.
+// mapReduceStages returns a job's mapper stage and reducer stage. If they are missing, it creates both,
+// with `cat` as their command.
 func mapReduceStages(spec *pb.JobSpec) []*pb.Stage {
 	stage := func(name string, exchange pb.Exchange) *pb.Stage {
 		return &pb.Stage{Name: name, Exchange: exchange, Processor: &pb.Stage_Command{Command: "cat"}, CommandOptions: &pb.CommandOptions{Shell: true}}

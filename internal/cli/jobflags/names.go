@@ -26,21 +26,22 @@ type Field struct {
 var Fields = sync.OnceValue(func() []Field {
 	f := Add(&cobra.Command{})
 	f.AddSharing()
-	fields := []Field{{"output-format", "sink.format"}} // the command adds this flag and sets its field
+	fields := []Field{{"output-format", "sink.format"}} // the commands define this flag themselves
 	for _, flag := range f.all {
 		fields = append(fields, Field{flag.name, flag.field})
 	}
 	return fields
 })
 
-// workerFieldPrefix precedes a field's path in a worker's message.
+// workerFieldPrefix is the text that workers put before a job field's path in error messages, as in "the
+// job's source.format".
 const workerFieldPrefix = "the job's "
 
 var (
 	// fieldPath matches the path of a nested field, such as stages[0].sql.
 	fieldPath = regexp.MustCompile(`\b[a-z_]+(\[\d*\])?(\.[a-z_]+(\[\d*\])?)+`)
-	// workerField matches a path in a worker's message. It requires the prefix, because the message
-	// may quote a query, in which table.column looks like a path.
+	// workerField matches a job field's path in a worker's error message. It requires workerFieldPrefix,
+	// because the message may quote a query, in which table.column looks like a path.
 	workerField = regexp.MustCompile(`\b` + workerFieldPrefix + fieldPath.String())
 	// listIndex matches an index in a path, such as [0].
 	listIndex = regexp.MustCompile(`\[\d*\]`)
@@ -58,9 +59,10 @@ func (f *Flags) translate(faults api.Faults) api.Faults {
 	return translated
 }
 
-// displayName returns the name of a field for an error message. It prefers the given flags that set
-// the field, then the given flags that set its parent or its children. If the user gave none of
-// these, it returns the path for a job file, and the field's flag otherwise.
+// displayName returns the name by which an error message should call the job field at path. If the user
+// gave flags that set this field, it names these flags. Next it tries given flags that set the field's
+// parent or children. Failing that, it returns path if the job comes from a file, and otherwise the flag
+// that would set the field.
 func (f *Flags) displayName(path string) string {
 	if strings.HasPrefix(path, "source.files[") {
 		return "a path"
@@ -84,7 +86,8 @@ func (f *Flags) displayName(path string) string {
 	return cmp.Or(strings.Join(exact, " and "), strings.Join(related, " and "), fallback)
 }
 
-// cutPath reports whether path is parent or one of its descendants, and returns the rest of path.
+// cutPath reports whether a dotted field path equals parent or lies below it. If so, it also returns the
+// part of path after parent.
 func cutPath(path, parent string) (string, bool) {
 	rest, ok := strings.CutPrefix(path, parent)
 	if !ok || rest != "" && rest[0] != '.' {
@@ -93,8 +96,8 @@ func cutPath(path, parent string) (string, bool) {
 	return rest, true
 }
 
-// WithFlagNames adds flag names to a worker's message: "the job's source.format" becomes
-// "--format (source.format)". The path stays, because the job may come from a job file.
+// WithFlagNames adds flag names to a worker's error message: "the job's source.format" becomes "--format
+// (source.format)". The field's path is kept for users who wrote a job file.
 func WithFlagNames(text string) string {
 	return workerField.ReplaceAllStringFunc(text, func(match string) string {
 		path := strings.TrimPrefix(match, workerFieldPrefix)

@@ -30,8 +30,9 @@ func isFileName(path string) bool {
 		slices.Contains(output.UnsupportedCompressions, filepath.Ext(path))
 }
 
-// resolveOutput handles an --output that names a single file or standard output. The client writes
-// these and the workers don't, so the job loses its output folder.
+// resolveOutput handles an --output that names a single file or standard output. The flag has stored its
+// value in the spec as an output folder for the workers. resolveOutput removes that folder, because the
+// client writes such a result itself.
 func (f *Flags) resolveOutput(job *Job) error {
 	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
 	switch path := to.GetFolder(); {

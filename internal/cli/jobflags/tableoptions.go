@@ -42,8 +42,8 @@ func formatFlags() *Flags {
 	return f
 }
 
-// splitTableOption parses TABLE.FLAG=VALUE. The table may be a path with dots and equals signs, so
-// the first known flag ends it.
+// splitTableOption parses TABLE.FLAG=VALUE. TABLE may be a path that contains dots and equals signs, so
+// the split is at the first ".FLAG=" that names a known format flag.
 func splitTableOption(s string) (table, option, value string, ok bool) {
 	table = s
 	for _, flag := range formatFlags().all {

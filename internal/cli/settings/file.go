@@ -29,19 +29,20 @@ type File struct {
 	// Path is the file's path.
 	Path string
 
-	fields map[string]map[string]*field // by section and name; the top level is the section ""
+	fields map[string]map[string]*field // by section (a command's name, or "" for the top level), then by key
 	faults api.Faults
 }
 
 // field is one setting in the config file, with its position.
 type field struct {
-	texts        []string // one entry, unless list is true
+	texts        []string // the value as text; several entries only if list is true
 	list         bool
 	line, column int
 }
 
 // Read reads a config file, and checks it against the settings of cmds. The error lists every problem
-// with its position. The check sets the flags of cmds, so the caller must not run them afterwards.
+// with its position. Checking overwrites the flag values of cmds, so the caller must not run these
+// commands afterwards.
 func Read(path string, cmds []*cobra.Command) (*File, error) {
 	data, err := readAtMost(path, MaxFileBytes)
 	if err != nil {
@@ -96,7 +97,8 @@ func (f *File) find(section, name string) *field {
 	return f.fields[""][name]
 }
 
-// applyTo sets a flag to the field's value. A list or a map loses its earlier entries.
+// applyTo sets a flag to the value from the config file. If the flag is a list or a map, the value
+// replaces its earlier entries.
 func (f *field) applyTo(flag *pflag.Flag) error {
 	v, ours := flag.Value.(*value)
 	switch {
@@ -113,7 +115,8 @@ func (f *field) applyTo(flag *pflag.Flag) error {
 	return nil
 }
 
-// check validates each field by applying it to its flag.
+// check validates each setting in the file by applying it to the flag of the same name. It records
+// problems in f.faults.
 func (f *File) check(cmds []*cobra.Command) {
 	known := map[string]map[string]*pflag.Flag{"": {}}
 	for _, cmd := range cmds {
@@ -151,7 +154,8 @@ func (f *File) fault(at *field, path, problem, meant string) {
 	})
 }
 
-// parse reads the fields from YAML. An empty file is valid.
+// parse reads the file's settings from YAML data. sections lists the command names that may start a
+// section. An empty file is valid.
 func (f *File) parse(data []byte, sections []string) {
 	defer func() {
 		if recover() != nil { // the YAML library panics on some malformed input

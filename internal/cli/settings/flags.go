@@ -15,8 +15,8 @@ import (
 )
 
 // Flags adds settings to a command's flags. Each method takes a pointer to the variable that receives
-// the value. The variable's initial value is the default, unless a defaultText describes one that is
-// computed later (see Mark).
+// the value, and the variable's initial value is the default. If the default is computed at run time
+// instead, pass a description such as "all cores" as defaultText.
 type Flags struct{ *pflag.FlagSet }
 
 // value implements pflag.Value with functions.
@@ -31,8 +31,9 @@ func (v *value) String() string     { return v.show() }
 func (v *value) Type() string       { return v.kind }
 func (v *value) Set(s string) error { return v.parse(s) }
 
-// Func returns a flag value that passes its text to parse. The help shows kind as the placeholder
-// for the value. The flag is not a setting unless the caller marks it with Mark.
+// Func returns a flag value that passes its text to parse. The help shows kind as the placeholder for
+// the value. Such a flag is read only from the command line, unless the caller makes it a setting with
+// Mark.
 func Func(kind string, parse func(string) error) pflag.Value {
 	var text string
 	return &value{kind: kind, show: func() string { return text }, parse: func(s string) error {
@@ -100,8 +101,8 @@ func Time(minimum time.Duration) func(string) (time.Duration, error) {
 	}
 }
 
-// showTime returns a formatter for durations, in the job file's syntax. It formats zero as "" if the
-// default is computed later.
+// showTime returns a function that formats durations as in a job file. If defaultText is set, zero means
+// "use the default" and is formatted as "".
 func showTime(defaultText string) func(time.Duration) string {
 	return func(d time.Duration) string {
 		if d == 0 && defaultText != "" {
@@ -127,7 +128,7 @@ func (f Flags) Bytes(to *int64, name, defaultText string, minimum int64, usage s
 	})
 }
 
-// showBytes formats a size in the largest binary unit that divides it.
+// showBytes formats a size in the largest binary unit that gives a whole number, such as 512MiB.
 func showBytes(n int64) string {
 	units := []string{"", "KiB", "MiB", "GiB", "TiB"}
 	i := 0

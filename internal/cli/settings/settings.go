@@ -1,7 +1,8 @@
 // Package settings resolves a command's settings. It decides where a value can come from, which
 // source wins, and how values are parsed and errors reported. The commands define the settings.
 //
-// A setting is a flag that is marked as one. Its value comes from the first source that has one:
+// A setting is a flag that can also be set in the environment or in a config file (see Mark). Its value
+// comes from the first of these sources that has one:
 //
 //  1. the flag, --keep-for 2h
 //  2. the environment, MILLRACE_KEEP_FOR=2h
@@ -24,7 +25,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Prefix starts the name of each setting's environment variable.
+// Prefix is the prefix of every setting's environment variable.
 const Prefix = "MILLRACE_"
 
 // The values of Setting.Origin.
@@ -39,11 +40,13 @@ const (
 type Setting struct {
 	// Name is the name of the flag, and the key in the config file.
 	Name string
-	// Value is the value as text. For a default that is computed later, it is a description.
+	// Value is the setting's value as text. For a default that is computed at run time, it is a
+	// description such as "all cores".
 	Value string
 	// Origin is the kind of source, such as FromFlag.
 	Origin string
-	// Where is the environment variable, or the config file and line. It is empty for other origins.
+	// Where names the environment variable, or the config file and line, that the value comes from. It
+	// is empty for a flag or a default.
 	Where string
 }
 
@@ -55,8 +58,9 @@ func Variable(name string) string {
 // annotation is the key of the flag annotation that marks a setting.
 const annotation = "millrace_setting"
 
-// Mark makes a flag a setting. If the default is computed later, defaultText describes it, as in "all
-// cores". Otherwise defaultText is empty.
+// Mark makes a flag a setting, so that the environment and the config file can set it too. If the
+// default is computed at run time, defaultText describes it, as in "all cores". Otherwise defaultText is
+// empty.
 func Mark(flag *pflag.Flag, defaultText string) {
 	if flag.Annotations == nil {
 		flag.Annotations = map[string][]string{}
@@ -67,7 +71,8 @@ func Mark(flag *pflag.Flag, defaultText string) {
 // isSetting reports whether a flag is a setting.
 func isSetting(flag *pflag.Flag) bool { return flag.Annotations[annotation] != nil }
 
-// Default returns a setting's default, or its description, for display.
+// Default returns a setting's default value as text. For a default that is computed at run time, it
+// returns the description that was passed to Mark.
 func Default(flag *pflag.Flag) string {
 	if defaultText := flag.Annotations[annotation]; len(defaultText) > 0 && defaultText[0] != "" {
 		return defaultText[0]
@@ -88,9 +93,9 @@ func Of(cmd *cobra.Command) []*pflag.Flag {
 	return all
 }
 
-// Resolve sets each of the command's settings that has no flag on the command line, from the
-// environment or the config file. It returns all settings with their origins. The error lists every
-// invalid value. The file may be nil.
+// Resolve fills in the settings that the command line doesn't give, from the environment or the config
+// file. lookup reads an environment variable, and file may be nil. Resolve returns all of the command's
+// settings with their origins. The error lists every invalid value.
 func Resolve(cmd *cobra.Command, lookup func(string) (string, bool), file *File) ([]Setting, error) {
 	var all []Setting
 	var errs []error
@@ -126,8 +131,8 @@ func resolve(flag *pflag.Flag, section string, lookup func(string) (string, bool
 	return s, nil
 }
 
-// Path returns the config file to read: named if it is not empty, and otherwise the first of
-// SearchPaths that exists. It returns "" if there is none.
+// Path returns the path of the config file to read. That is the argument named, if it is not empty, and
+// otherwise the first of SearchPaths that exists. It returns "" if there is no config file.
 func Path(named string, lookup func(string) (string, bool)) string {
 	if named != "" {
 		return named

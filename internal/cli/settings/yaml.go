@@ -27,8 +27,9 @@ func pairsOf(node ast.Node) ([]*ast.MappingValueNode, bool) {
 	return nil, false
 }
 
-// read stores a YAML value as text: a scalar, the items of a list, or NAME=VALUE for each entry of a
-// mapping. It reports whether the value has one of these forms.
+// read stores a YAML value in f.texts. A scalar becomes one text, a list becomes one text per item, and
+// a mapping becomes one NAME=VALUE text per entry. It returns false for any other form, such as a nested
+// list.
 func (f *field) read(node ast.Node) bool {
 	if fields, ok := pairsOf(node); ok {
 		f.list = true
@@ -57,8 +58,8 @@ func (f *field) read(node ast.Node) bool {
 	return ok
 }
 
-// scalar returns a YAML scalar as it is written, so that the flag's own parser reads numbers too. It
-// returns false for other nodes.
+// scalar returns the text of a YAML scalar. Numbers and booleans keep their original spelling, so that
+// the flag parses them as it would on the command line. It returns false for other nodes.
 func scalar(node ast.Node) (string, bool) {
 	switch n := node.(type) {
 	case *ast.StringNode:

@@ -21,23 +21,23 @@ import (
 // UnsupportedCompressions lists the extensions of compressed files that Millrace can't write.
 var UnsupportedCompressions = []string{".bz2", ".xz", ".lz4", ".zip"}
 
-// file is a single output file, as in `-o out.parquet`. The job knows nothing about it: the client
-// writes the result to a temporary file, and renames that file when the result is complete.
+// file is a single output file, as in `-o out.parquet`. The client writes it, not the workers. The
+// result goes to a temporary file first, which is renamed when the result is complete.
 type file struct {
 	path      string // as the user typed it
 	overwrite bool
 
-	target     string // path, with a symbolic link resolved
+	target     string // the final destination: path, with symbolic links resolved
 	temp       *os.File
 	tempPath   string
-	unnamed    bool           // temp isn't linked to tempPath until commit
+	unnamed    bool           // temp has no name yet (O_TMPFILE); commit links it to tempPath
 	compressor io.WriteCloser // writes to temp; nil before the first write
-	unsent     int            // bytes since the last startWriteback
-	saved      fs.FileInfo    // nil until commit
+	unsent     int            // bytes written since the last call of startWriteback
+	saved      fs.FileInfo    // describes the finished file; nil until commit
 }
 
-// Create returns a Writer for the file at path, whose extension implies a format and a
-// compression. The file appears only at Commit. The caller must close the Writer.
+// Create returns a Writer for the file at path. The path's extension selects the format and the
+// compression. The file appears only when Commit is called. The caller must close the Writer.
 func Create(path string, overwrite bool) (*Writer, error) {
 	f := &file{path: path, overwrite: overwrite}
 	if ext := strings.ToLower(filepath.Ext(path)); slices.Contains(UnsupportedCompressions, ext) {
@@ -61,7 +61,8 @@ func Create(path string, overwrite bool) (*Writer, error) {
 	return &Writer{to: f, file: f}, nil
 }
 
-// CanReset reports whether Reset can take back the data that was written.
+// CanReset reports whether Reset can discard the data written so far. That is true only for a Writer
+// from Create.
 func (w *Writer) CanReset() bool { return w.file != nil }
 
 // Reset discards all data that was written to a file.
@@ -72,7 +73,8 @@ func (w *Writer) Reset() error {
 	return w.err
 }
 
-// Commit moves a file into place, after the whole result was written. It does nothing for a stream.
+// Commit gives the output file its final name. Call it after the whole result is written. It does
+// nothing for a Writer from New.
 func (w *Writer) Commit() error {
 	if w.file != nil && w.err == nil {
 		w.err = w.file.commit()
@@ -80,7 +82,8 @@ func (w *Writer) Commit() error {
 	return w.err
 }
 
-// Saved describes the committed file. It returns nil if there is none.
+// Saved returns the path and size of the output file after Commit. It returns nil if no file was
+// committed.
 func (w *Writer) Saved() *pb.SavedOutput {
 	if w.file == nil || w.file.saved == nil {
 		return nil
@@ -100,7 +103,8 @@ func (f *file) errExists() error {
 	return api.Errorf(api.Conflict, "%s already exists: add --overwrite to replace it", f.path)
 }
 
-// extension returns the file's extension without the compression, or "" for a nil file.
+// extension returns the file's extension, ignoring a compression suffix: ".csv" for out.csv.gz. It
+// returns "" if f is nil.
 func (f *file) extension() string {
 	if f == nil {
 		return ""
@@ -114,8 +118,9 @@ func (f *file) delimiter() byte {
 	return map[string]byte{".tsv": '\t', ".tab": '\t', ".psv": '|'}[f.extension()]
 }
 
-// formatFor returns the file's format for a result that is produced in the given format. It returns
-// "" to keep the result unchanged: the lines of `--command 'jq -c .' -o out.json` already are JSON.
+// formatFor returns the format in which to write the file, given the format that the job produces. It
+// returns "" if the result needs no conversion. For example, the lines from `--command 'jq -c .' -o
+// out.json` already are JSON.
 func (f *file) formatFor(produced pb.Format) string {
 	named := source.FormatCalled(f.path)
 	linesToText := produced <= pb.Format_FORMAT_LINES && named <= pb.Format_FORMAT_JSON
@@ -126,12 +131,14 @@ func (f *file) formatFor(produced pb.Format) string {
 	return api.ShortName(named)
 }
 
-// createTemp opens the temporary file, with the permissions of the file that it replaces, if any.
+// createTemp creates the temporary file. If the output replaces an existing file, old describes that
+// file, and the temporary file gets its permissions.
 func (f *file) createTemp(old fs.FileInfo) (err error) {
 	resolved, _ := filepath.EvalSymlinks(f.path) // empty for a new file
 	f.target = cmp.Or(resolved, f.path)
 	folder, _ := filepath.Split(f.target)
-	f.tempPath = folder + ".millrace-" + rand.Text() // input patterns skip names that start with a dot
+	// The leading dot hides the file from the input patterns of other jobs.
+	f.tempPath = folder + ".millrace-" + rand.Text()
 	mode := fs.FileMode(0o666)
 	if old != nil {
 		mode = old.Mode().Perm()
@@ -142,8 +149,8 @@ func (f *file) createTemp(old fs.FileInfo) (err error) {
 	return err
 }
 
-// writebackBytes is how much output accumulates before it is sent to the disk. The disk then works
-// while the job runs, so commit is fast.
+// writebackBytes is how much output accumulates before the kernel is asked to write it to disk. Writing
+// while the job runs keeps the final sync short.
 const writebackBytes = 8 << 20
 
 // Write appends to the temporary file, with the compression that the file's name implies.
@@ -187,7 +194,7 @@ func (f *file) rename() error {
 		if os.Link(f.tempPath, f.target) == nil {
 			return nil
 		}
-		if _, err := os.Lstat(f.target); err == nil { // otherwise the file system has no hard links
+		if _, err := os.Lstat(f.target); err == nil { // if target is absent, Link failed for lack of hard links, so rename
 			return f.errExists()
 		}
 	}

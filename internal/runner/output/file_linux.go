@@ -11,7 +11,7 @@ import (
 // createUnnamed opens a file without a name in folder, so that even a killed process leaves
 // nothing behind. It returns false if the system can't do that.
 func createUnnamed(folder string, mode fs.FileMode) (*os.File, bool) {
-	if _, err := os.Stat("/proc/self/fd"); err != nil { // linkUnnamed needs it
+	if _, err := os.Stat("/proc/self/fd"); err != nil { // linkUnnamed needs /proc to name the file later
 		return nil, false
 	}
 	file, err := os.OpenFile(folder, os.O_WRONLY|unix.O_TMPFILE, mode)
@@ -25,5 +25,5 @@ func linkUnnamed(file *os.File, path string) error {
 
 // startWriteback sends a file's new data to the disk, and doesn't wait for it.
 func startWriteback(file *os.File) {
-	_ = unix.SyncFileRange(int(file.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) // Sync reports a failure
+	_ = unix.SyncFileRange(int(file.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) // the later Sync reports any write error
 }

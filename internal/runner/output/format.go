@@ -15,7 +15,8 @@ const (
 	CSV     = "csv"
 	JSON    = "json"
 	Parquet = "parquet"
-	// Table is for people. The client draws it from Arrow records; no job produces it.
+	// Table is an aligned text table for people to read. The client draws it from the job's Arrow
+	// records.
 	Table = "table"
 )
 
@@ -24,14 +25,16 @@ func Formats() []string { return append(jobFormats(), Table) }
 
 func jobFormats() []string { return api.ShortNames(pb.Format(0).Descriptor()) }
 
-// parseFormat returns the format with a short name, or FORMAT_UNSPECIFIED.
+// parseFormat converts a name such as "csv" to a pb.Format. It returns FORMAT_UNSPECIFIED for an unknown
+// name.
 func parseFormat(name string) pb.Format {
 	number, _ := api.ParseEnum(pb.Format(0).Descriptor(), name)
 	return pb.Format(number)
 }
 
-// Prepare chooses the writer's format for a job that hasn't started, and sets the format that the
-// job must produce in its spec. The registry has the Go functions that the job may name.
+// Prepare chooses w.Format for a new job, and records in spec which format the job must produce. Call it
+// before the job is submitted. functions is used to find out whether a stage's Go function returns
+// records or text.
 func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	if spec.GetSink().GetFiles() != nil {
 		return w.prepareFolder(spec)
@@ -62,7 +65,8 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	return nil
 }
 
-// prepareFolder passes the requested format on to the workers, which write the folder's files.
+// prepareFolder is Prepare for a job whose workers write to an output folder. It copies w.Format into
+// spec.
 func (w *Writer) prepareFolder(spec *pb.JobSpec) error {
 	if w.Format == Table {
 		return api.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(jobFormats(), ", "))
@@ -73,7 +77,8 @@ func (w *Writer) prepareFolder(spec *pb.JobSpec) error {
 	return nil
 }
 
-// prepareStream chooses a format that can be written record by record.
+// prepareStream is Prepare for a streaming job, whose format must be writable record by record. last is
+// the job's last stage, and records is true if that stage produces records with columns.
 func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) error {
 	switch {
 	case w.Format != "":
@@ -100,7 +105,8 @@ func SetJobFormat(spec *pb.JobSpec, format pb.Format) {
 // formatToProduce returns the format in which the job must deliver its result. It is Arrow if the
 // client has to encode the records itself.
 func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
-	// Workers write CSV only with commas, and the header needs columns that are known in advance.
+	// Workers can write CSV only with commas, and only if the columns are known in advance. In other
+	// cases the client writes the CSV.
 	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || programWrites(last, pb.Format_FORMAT_JSON)
 	clientCSV := w.Format == CSV && (unknownColumns || w.file.delimiter() != 0)
 	if w.Format == Table || w.Format == Parquet || clientCSV {
@@ -109,8 +115,9 @@ func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
 	return parseFormat(w.Format)
 }
 
-// formatOfResult returns the format in which to write a result that the job has produced in
-// another, or the same, format. It returns "" for bytes that pass unchanged.
+// formatOfResult returns the format in which to write a result, given the format that the job has
+// produced. It returns "" if the bytes are to be copied unchanged, and an error if the result can't be
+// converted to the requested format.
 func (w *Writer) formatOfResult(produced pb.Format) (string, error) {
 	format := w.Format
 	if w.file != nil && format == "" {
@@ -122,7 +129,7 @@ func (w *Writer) formatOfResult(produced pb.Format) (string, error) {
 		return cmp.Or(format, w.defaultRecordFormat()), nil
 	case isCSV && w.file.delimiter() != 0:
 		return "", fmt.Errorf("the job's result is comma-separated: use .csv instead of %s", w.file.extension())
-	case isCSV && (format == "" || format == Table): // a table needs typed records
+	case isCSV && (format == "" || format == Table): // a table can be drawn only from Arrow records
 		return CSV, nil
 	case format != "" && format != api.ShortName(produced):
 		return "", fmt.Errorf("the job's result is %s and can't be written as %s: use the job's format, or submit it again with another --output-format",

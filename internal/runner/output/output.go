@@ -1,5 +1,6 @@
-// Package output writes a job's result to a stream or to a single file. It decides the result's
-// format, and which format the job must produce for it. It doesn't decide when a result is read.
+// Package output writes a job's result to an io.Writer, such as standard output, or to a single file. It
+// decides the format of the output, and the format that the job must produce. The caller decides when
+// the result is read.
 package output
 
 import (
@@ -10,41 +11,45 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// Terminal describes a stream that a person reads.
+// Terminal describes the terminal that a result is written to.
 type Terminal struct {
-	// Width is the width in characters.
+	// Width is the terminal's width in characters.
 	Width int
-	// Untrusted reports whether a job's data must be kept from controlling the terminal. It may be nil.
+	// Untrusted reports whether control characters in a job's result must be replaced, so that they
+	// can't control the terminal. It may be nil.
 	Untrusted func(*pb.Job) bool
-	// BeforeResult is called before the first byte of a result, to clear the screen's last line. It
-	// may be nil.
+	// BeforeResult is called before the first byte of a result is written, so that the caller can erase
+	// its progress line. It may be nil.
 	BeforeResult func()
 }
 
 // Writer is the destination of a result. It keeps the first write error, so that a failed write
 // can be distinguished from a failed read.
 type Writer struct {
-	// Format is one of Formats. If it is empty, the writer chooses a format.
+	// Format is the output format, one of the values that Formats returns. If it is empty, the writer
+	// chooses a format.
 	Format string
 
 	to       io.Writer
-	terminal *Terminal // nil for a pipe or a file
-	file     *file     // nil for a stream
-	filter   bool      // replace control characters
-	before   func()    // called before the next write; may be nil
+	terminal *Terminal // nil unless the output goes to a terminal
+	file     *file     // the output file of a Writer from Create; otherwise nil
+	filter   bool      // Write replaces control characters with question marks
+	before   func()    // called once, before the next write; may be nil
 	err      error
 }
 
-// New returns a Writer for a stream. The terminal is nil if the stream is a pipe or a file.
+// New returns a Writer that writes to an io.Writer, such as standard output. terminal is nil if the
+// destination is a pipe or a file.
 func New(to io.Writer, terminal *Terminal) *Writer { return &Writer{to: to, terminal: terminal} }
 
-// Guard declares that the following data comes from job. If the job is untrusted, a terminal gets
-// question marks in place of control characters.
+// Guard tells the Writer which job the following data comes from. If the output is a terminal and
+// Terminal.Untrusted reports true for the job, Write replaces control characters with question marks.
 func (w *Writer) Guard(job *pb.Job) {
 	w.filter = w.terminal != nil && w.terminal.Untrusted != nil && w.terminal.Untrusted(job)
 }
 
-// Write writes bytes without converting their format. After an error, it returns that error.
+// Write writes bytes without converting their format. After a write has failed, all later calls return
+// the same error.
 func (w *Writer) Write(p []byte) (n int, err error) {
 	if w.err != nil || len(p) == 0 {
 		return 0, w.err
@@ -61,7 +66,7 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 	return n, w.err
 }
 
-// Err returns the first error of the destination.
+// Err returns the first error that occurred while writing the output, or nil.
 func (w *Writer) Err() error { return w.err }
 
 // WriteResult converts a job's result to the writer's format, and writes it.

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// terminalRows is how many rows a table shows on a terminal, taken from its start and its end. In a
-// pipe, a table shows all rows.
+// terminalRows is the most rows that a table shows on a terminal. A longer table shows only its first
+// and last rows. In a pipe or a file, a table shows all rows.
 const terminalRows = 40
 
 // RecordWriter combines several sequences of Arrow records into one table, file or stream.
@@ -40,7 +40,8 @@ func (w *Writer) writeArrow(result *api.Result, as string) error {
 		if err != nil {
 			return err
 		}
-		if err := records.Write(format.ArrowRecords(stream)); err != nil && !errors.Is(err, io.EOF) { // an output may have no bytes
+		// EOF means that this Arrow stream is empty
+		if err := records.Write(format.ArrowRecords(stream)); err != nil && !errors.Is(err, io.EOF) {
 			return err
 		}
 	}
@@ -52,7 +53,7 @@ func (w *Writer) writeArrow(result *api.Result, as string) error {
 	return records.Close()
 }
 
-// Write encodes records. All batches must have the same columns.
+// Write encodes Arrow record batches. All batches must have the same columns.
 func (w *RecordWriter) Write(records processor.Records) error {
 	for batch, err := range records {
 		switch {
@@ -80,7 +81,7 @@ func (w *RecordWriter) Close() error {
 	return w.encoder.Close()
 }
 
-// start creates the encoder.
+// start creates the encoder for records with the given schema.
 func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
 	w.schema = schema
 	if w.format == Table {

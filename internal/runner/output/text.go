@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// writeCSV writes a CSV result below a header, because the job's outputs have none. If the job
+// writeCSV writes a CSV header and then the job's CSV result, which has no header of its own. If the job
 // fails before its first record, nothing is written.
 func (w *Writer) writeCSV(result *api.Result) error {
 	h := &headerWriter{w, format.NamesOf(result.Header().GetColumns())}
@@ -24,7 +24,7 @@ func (w *Writer) writeCSV(result *api.Result) error {
 // headerWriter writes a CSV header before the first data.
 type headerWriter struct {
 	to    io.Writer
-	names []string // nil once they are written
+	names []string // the column names; nil once the header is written
 }
 
 func (h *headerWriter) Write(p []byte) (int, error) {
@@ -45,8 +45,9 @@ func (h *headerWriter) writeHeader() error {
 	return csv.NewWriter(h.to).WriteAll(header)
 }
 
-// concatenate writes outputs one after the other. If an output is text without a final newline, it
-// adds one before the next output, so that two lines don't merge. Binary outputs stay unchanged.
+// concatenate writes the outputs of a job's batches one after the other. If an output is text without a
+// final newline, it adds one before the next output, so that two lines don't merge. Binary outputs stay
+// unchanged.
 func concatenate(outputs iter.Seq2[io.Reader, error], to io.Writer) error {
 	w, buffer := &separator{to: to}, make([]byte, 256<<10)
 	for output, err := range outputs {
@@ -64,10 +65,11 @@ func concatenate(outputs iter.Seq2[io.Reader, error], to io.Writer) error {
 // tailBytes is how many bytes at the end of an output are examined to decide whether it is text.
 const tailBytes = 512
 
-// separator inserts the newlines between outputs.
+// separator is a writer that inserts a newline between two batches' outputs, if the first is text
+// without a final newline.
 type separator struct {
 	to      io.Writer
-	atStart bool   // the next bytes start an output
+	atStart bool   // the next Write begins a new batch's output
 	tail    []byte // the last bytes that were written
 }
 
@@ -88,7 +90,7 @@ func lacksNewline(tail []byte) bool {
 		return false
 	}
 	for len(tail) > tailBytes-utf8.UTFMax && !utf8.RuneStart(tail[0]) {
-		tail = tail[1:] // the tail starts inside a character
+		tail = tail[1:] // skip the remains of a UTF-8 character that was cut in two
 	}
 	isBinary := func(c rune) bool { return c < ' ' && !bytes.ContainsRune([]byte("\t\n\r\x1b"), c) }
 	return utf8.Valid(tail) && !bytes.ContainsFunc(tail, isBinary)

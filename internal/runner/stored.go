@@ -234,8 +234,8 @@ func (s *storedRun) isFinished(job *pb.Job) bool {
 	if s.spec.GetFollow() != nil || !api.Ended(job.GetState()) { // the next run of a stream needs its checkpoint
 		return false
 	}
-	// A job is hopeless if it was retried and still can't read its input. Removing it lets the next run
-	// start over.
+	// A job is hopeless if its retry also failed on missing or changed input, or on a stage that the
+	// worker can't run. Removing the job lets the next run start over.
 	class := job.GetFailureClass()
 	hopeless := s.retried && (class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE)
 	if s.hasWorkLeft(job) && job.GetStats().GetBatchesDone() > 0 && !hopeless {

@@ -13,22 +13,22 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The input has totalRecords records, of which badRecordCount are bad. These are valid CSV, and fail only when
-// the job parses their value as a number.
+// The input has totalRecords records, of which badRecordCount are bad. A bad record is valid CSV, and
+// fails only when the job parses its value as a number.
 const (
 	totalRecords   = 4_000_000
 	badRecordCount = 5
 )
 
-// badPython is a Python module that fails on a bad record, like the query and the Go function.
+// badPython is the benchmark's job as a Python module. It raises an exception on a bad record.
 const badPython = `
 def thousands(row):
     if int(row["value"][1:]) % 1000 == 0:
         return row["value"]
 `
 
-// bad measures the cost of bad records. It runs each job with and without them, in one process and on
-// a cluster.
+// bad measures how much bad records slow a job down. It runs each job on input with and without bad
+// records, both in one process and on a cluster.
 func (b *bench) bad() error {
 	input, err := b.badFiles()
 	if err != nil {
@@ -76,7 +76,8 @@ func (c *cluster) compareBad(input string, command, processor []string) error {
 	return nil
 }
 
-// runBad runs a job, and also returns its number of failed attempts.
+// runBad measures a job that may set bad records aside. It also returns the job's number of failed
+// attempts.
 func (c *cluster) runBad(file string, command, processor []string) (m measured, failures int, _ error) {
 	stats := filepath.Join(c.folder, "stats.json")
 	args := append(append([]string{}, command...), "--quiet", "--allow-bad", "--max-bad", strconv.Itoa(badRecordCount), "--stats", stats)

@@ -43,7 +43,8 @@ var measurements = []measurement{
 	{"standby", "the CPU use of an idle standby (wanted: under 1 % of a core)", (*bench).standby},
 }
 
-// cluster is a coordinator and its workers. They run the program in ./functions.
+// cluster is a coordinator and its workers. Their processes run the Millrace binary that is built from
+// scripts/bench/functions.
 type cluster struct {
 	bench     *bench
 	folder    string
@@ -54,7 +55,7 @@ type cluster struct {
 	standby   *exec.Cmd             // the second coordinator, or nil
 	stopLocal func()                // stops the parts that run in this process
 	leased    func() (int64, error) // returns the number of finished leases
-	waiting   *exec.Cmd             // the client that waits for the job
+	waiting   *exec.Cmd             // the client process that waits for the job's result
 	stopped   atomic.Bool
 
 	supervisors sync.WaitGroup // the goroutines that restart workers
@@ -63,7 +64,7 @@ type cluster struct {
 	workers map[string]*exec.Cmd
 }
 
-// startCluster starts a cluster without workers. Its coordinator keeps its log in a synced folder.
+// startCluster starts a cluster without workers. Its coordinator writes its log to a folder, with fsync.
 func (b *bench) startCluster(env ...string) (*cluster, error) {
 	c, err := b.newCluster(env...)
 	if err != nil {
@@ -86,7 +87,8 @@ func (c *cluster) start(listen, gossip string) (err error) {
 	return err
 }
 
-// startStandby starts a second coordinator, and adds its address to those that clients use.
+// startStandby starts a second coordinator, and adds its address to c.server, so that clients can fail
+// over to it.
 func (c *cluster) startStandby() error {
 	standby, printed, err := c.coordinator("--listen", "127.0.0.1:0", "--join", c.gossip)
 	c.standby, c.server = standby, c.server+","+printed["listen"]
@@ -104,14 +106,14 @@ func (c *cluster) addWorker(name string, flags ...string) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.workers[name] = cmd
-	if cmd != nil && c.stopped.Load() { // stop was called during the launch
+	if cmd != nil && c.stopped.Load() { // the cluster was stopped while this worker was starting
 		cmd.Process.Kill()
 	}
 	return err
 }
 
-// launch starts a process, and returns the "key value" lines that it prints at its start. The key
-// gossip is the last one.
+// launch starts a process, and returns the "key value" lines that it prints at startup, as a map. It
+// stops reading after the line whose key is "gossip".
 func (c *cluster) launch(args ...string) (*exec.Cmd, map[string]string, error) {
 	cmd := exec.Command(c.bench.program("functions"), args...)
 	cmd.Env, cmd.Stderr = append(os.Environ(), c.env...), os.Stderr
@@ -150,7 +152,7 @@ func (c *cluster) stop() {
 	c.mu.Unlock()
 	for _, cmd := range processes {
 		if cmd != nil {
-			cmd.Process.Signal(syscall.SIGCONT) // it may be suspended
+			cmd.Process.Signal(syscall.SIGCONT) // a benchmark may have suspended the process
 			cmd.Process.Kill()
 			cmd.Wait() // the error only reports the kill
 		}
@@ -160,8 +162,8 @@ func (c *cluster) stop() {
 	os.RemoveAll(c.folder)
 }
 
-// scaling runs one job on one worker and on two. In turns with these, it runs a plain Go program on
-// one core and on two, which shows the best speedup that the machine allows.
+// scaling measures how much faster a job runs on two workers than on one. For comparison, it runs a
+// plain Go program on one core and on two, which shows the best speedup that the machine allows.
 func (b *bench) scaling() error {
 	lines, err := b.lineFiles()
 	if err != nil {
@@ -200,7 +202,7 @@ func printScaling(name string, times map[int][]time.Duration) {
 }
 
 func (b *bench) shaOn(workers int, input string) (time.Duration, error) {
-	c, err := b.startCluster("GOMAXPROCS=1") // for every process; the coordinator has little to do
+	c, err := b.startCluster("GOMAXPROCS=1") // limit each process to one core; the coordinator needs little CPU
 	if err != nil {
 		return 0, err
 	}

@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// comparison is one task that several programs do.
+// comparison is a benchmark in which Millrace and other programs do the same task.
 type comparison struct {
 	name, about string
 	input       func(*bench) (folder string, err error)
@@ -24,15 +24,16 @@ type comparison struct {
 // contender is a program in a comparison.
 type contender struct {
 	name    string
-	wanted  float64 // the least wanted ratio of its wall time to ours; 0 for no goal
+	wanted  float64 // the goal: its wall time divided by Millrace's should be at least this; 0 for none
 	command func(b *bench, files string) *exec.Cmd
-	probe   []string // a command that fails if the program is missing; nil if we build it
+	probe   []string // a command that fails if the program isn't installed; nil if bench builds it
 	install string   // how to get the program
 }
 
 const comparisonHeader = "            wall s    CPU s  peak MiB   ratio  wanted"
 
-// compare runs the contenders in turns. The first turn warms the page cache and checks the answers.
+// compare runs all programs of a comparison, in several rounds. The first round warms the page cache and
+// checks that their answers agree.
 func (b *bench) compare(c comparison) error {
 	fmt.Printf("%s: %s\n", c.name, c.about)
 	folder, err := c.input(b)
@@ -70,7 +71,8 @@ func (b *bench) compare(c comparison) error {
 	return os.RemoveAll(b.resultFile())
 }
 
-// report is a contender's line: median times, the highest peak of memory, and the ratio.
+// report formats a program's line in the results: its median times, its peak memory, and its wall time
+// divided by Millrace's. ours holds Millrace's runs.
 func (p contender) report(runs, ours []measured) string {
 	if len(runs) == 0 {
 		return fmt.Sprintf("  %-8s is missing; to get it: %s", p.name, p.install)
@@ -91,7 +93,7 @@ func (p contender) report(runs, ours []measured) string {
 	return line
 }
 
-// measured is one run of a program.
+// measured is the time, memory and output of one run of a program.
 type measured struct {
 	wall, cpu time.Duration
 	memory    int64 // peak resident set, in bytes
@@ -115,10 +117,11 @@ func median(runs []measured) time.Duration {
 	return sorted[len(sorted)/2].wall
 }
 
-// resultFile is the path of a result that is written as Parquet.
+// resultFile returns the path to which programs write a Parquet result.
 func (b *bench) resultFile() string { return filepath.Join(b.folder, "result.parquet") }
 
-// answer returns the output of a run, or a checksum of the rows in its result file and of their order.
+// answer returns a run's result in a form that can be compared. If the run wrote a Parquet file, that is
+// a checksum of the rows and their order. Otherwise it is the run's standard output.
 func (b *bench) answer(run measured) (string, error) {
 	if _, err := os.Stat(b.resultFile()); err != nil {
 		return run.output, nil //nolint:nilerr // most runs write no file
@@ -128,7 +131,7 @@ func (b *bench) answer(run measured) (string, error) {
 	return sum.output, err
 }
 
-// agrees checks that a run's answer is ours.
+// agrees returns an error if a run's answer differs from ours, which is Millrace's answer.
 func (b *bench) agrees(run measured, ours string) error {
 	theirs, err := b.answer(run)
 	if err != nil {

@@ -21,7 +21,8 @@ const (
 		GROUP BY l_returnflag, l_linestatus ORDER BY l_returnflag, l_linestatus`
 )
 
-// textComparisons measure reading text. The name "text" selects all of them.
+// textComparisons measure how fast text files are read. The argument "text" on the command line runs all
+// of them.
 var textComparisons = []comparison{
 	{"csv16", "GROUP BY over 1 GB of CSV in 16 files", csvFiles(16, "csv", ""), query{sql: groupBy, reader: "csv"}.by(2.2, 1.4)},
 	{"csv1", "the same, one file", csvFiles(1, "csv", ""), query{sql: groupBy, reader: "csv"}.by(1.8, 1.4)},
@@ -54,21 +55,23 @@ var otherComparisons = []comparison{
 	}},
 }
 
-// checksummed runs one of our programs, and prints a checksum of its long output.
+// checksummed returns a command that runs a program built by bench, and pipes its long output through
+// md5sum.
 func checksummed(program, args string) func(*bench, string) *exec.Cmd {
 	return func(b *bench, files string) *exec.Cmd {
 		return exec.Command("bash", "-o", "pipefail", "-c", `"$0" `+args+` "$1" | md5sum`, b.program(program), files)
 	}
 }
 
-// query is SQL over the table input.
+// query is a SQL query that reads a table named input.
 type query struct {
 	sql     string
-	reader  string // the end of DuckDB's read_csv and of Polars' scan_csv
+	reader  string // the format, such as "csv", which selects DuckDB's read_csv and Polars' scan_csv
 	parquet bool   // write the result to a Parquet file, not to standard output
 }
 
-// by returns the programs that run a query, with the wanted ratios.
+// by returns the programs that run the query: Millrace, DuckDB and Polars. The arguments are the goals
+// for how many times faster than each of them Millrace should be.
 func (q query) by(duckdb, polars float64) []contender {
 	return []contender{
 		{name: "Millrace", command: q.millrace},

@@ -17,12 +17,13 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// quietTime is how long the well-behaved client is measured alone.
+// quietTime is how long the crowd benchmark measures a normal client before the attacks start.
 const quietTime = 10 * time.Second
 
-// crowd measures one client's small jobs, first alone and then while ten hostile clients attack the
-// coordinator. The attacks are 30 MB requests, jobs that no worker can run, and results that are never
-// read. None of them takes a slot, because weights and quotas already protect slots.
+// crowd measures how long one client's small jobs take, first alone and then while ten hostile clients
+// attack the coordinator. The attacks are 30 MB requests, jobs that no worker can run, and results that
+// are never read. They target only the coordinator, because weights and quotas already protect the
+// workers' slots.
 func (b *bench) crowd() error {
 	c, err := b.newCluster("MILLRACE_MAX_MEMORY=512MiB")
 	if err != nil {
@@ -68,8 +69,8 @@ func (b *bench) crowd() error {
 	return nil
 }
 
-// runAttackers runs ten hostile clients until the process is killed. They have a low-priority process
-// of their own, because real attackers would not use the coordinator's cores.
+// runAttackers runs ten hostile clients until the process is killed. It runs in a separate process with
+// low priority, because real attackers wouldn't share the coordinator's CPU.
 func runAttackers(server, pki string) error {
 	c := &cluster{server: server}
 	var all sync.WaitGroup
@@ -140,7 +141,7 @@ func timeSmallJobs(client *api.Client, period time.Duration) (times []float64, e
 	return times, nil
 }
 
-// hugeName is a job name that makes the request 30 MB large.
+// hugeName returns a job name of 30 MB, for oversized requests.
 var hugeName = sync.OnceValue(func() string { return strings.Repeat("x", 30<<20) })
 
 // attack makes one hostile call, and ignores the response.

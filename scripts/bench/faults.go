@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// Each fault hits a job of 20 ms tasks on three workers with one slot each. A task appends a line to a
-// log file when it begins and when it ends.
+// Each fault is injected into a job of 20 ms tasks, which runs on three workers with one slot each.
+// Every task appends a line to a log file when it begins and when it ends.
 const (
 	faultTasks = 2000
 	faultAfter = 600 // the number of tasks that end before the fault
@@ -22,7 +22,7 @@ const (
 // fault is a failure to inject while the job runs.
 type fault struct {
 	name        string
-	badTask     string // a bad task to add in the middle of the input, or empty
+	badTask     string // an input line that kills or hangs its worker, added in the middle of the input; may be empty
 	autoBatches bool   // the coordinator chooses the batch size; otherwise each task is a batch
 	do          func(c *cluster) error
 	undo        func(c *cluster) error // runs 15 s after do
@@ -80,7 +80,7 @@ func (b *bench) failover() error { return b.runFaults(failover) }
 func (b *bench) runFaults(faults ...fault) error {
 	fmt.Printf("%d tasks of 20 ms, three workers with --slots 1\n", faultTasks)
 	fmt.Printf("%-40s %8s %8s %10s %7s %7s\n", "", "seconds", "complete", "ran twice", "gap s", "status")
-	faultless := map[bool]time.Duration{} // the duration without a fault, by autoBatches
+	faultless := map[bool]time.Duration{} // the job's duration without a fault, with and without autoBatches
 	for _, fault := range faults {
 		h, err := b.runFault(fault)
 		if err != nil {
@@ -212,8 +212,9 @@ func (c *cluster) inject(fault fault, taskLog string) error {
 	return nil
 }
 
-// reportFault checks the job's result and the task log, and prints the fault's line. A bad task must
-// be missing from the result, and named on standard error.
+// reportFault checks the job's result and the log of task starts and ends, and prints one line of
+// results for the fault. If the fault adds a bad task, that task must be missing from the result and
+// named on standard error.
 func (c *cluster) reportFault(fault fault, got commandResult, taskLog, tasks string, took time.Duration) (h history, _ error) {
 	text, err := os.ReadFile(tasks)
 	if err != nil {
@@ -238,11 +239,11 @@ func (c *cluster) reportFault(fault fault, got commandResult, taskLog, tasks str
 	return h, nil
 }
 
-// history summarizes the task log.
+// history summarizes the log file in which tasks record their starts and ends.
 type history struct {
-	began, ended map[string]int // the number of times, by task; without bad tasks
+	began, ended map[string]int // how often each task began and ended, not counting bad tasks
 	badStarts    int            // the number of times that a bad task began
-	gap          time.Duration  // the longest time between the starts of two tasks
+	gap          time.Duration  // the longest time between two consecutive task starts
 	took         time.Duration  // from the first start to the last end
 }
 

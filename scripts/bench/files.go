@@ -41,9 +41,9 @@ func (b *bench) files() error {
 	return nil
 }
 
-// emptyFiles makes folders of filesPerFolder files, unless an earlier run has. The last file of
-// each folder has one line, so that the answer shows a missing batch. The others are hard links to
-// one empty file, which are much faster to create.
+// emptyFiles creates the given number of folders with filesPerFolder files each, unless they exist from
+// an earlier run. The last file of each folder has one line, so that a skipped batch changes the query's
+// result. The other files are hard links to one empty file, because links are much faster to create.
 func (b *bench) emptyFiles(folders int) (string, error) {
 	root := filepath.Join(b.folder, fmt.Sprintf("files-%d", folders))
 	for i := range folders {

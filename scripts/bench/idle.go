@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// idleJobs is the number of jobs. Each has one batch, and they run one at a time.
+// idleJobs is the number of jobs in the idle benchmark. Each has one batch, and they run one at a time.
 const idleJobs = 200
 
 func (b *bench) idle() error {
@@ -28,8 +28,8 @@ func (b *bench) idle() error {
 	return nil
 }
 
-// measureWaits adds a worker to a cluster, and returns each job's time from its submission until its
-// batch runs. It then stops the cluster.
+// measureWaits adds a worker to a cluster, runs idleJobs jobs, and stops the cluster. It returns how
+// long each job waited between its submission and the start of its batch.
 func measureWaits(c *cluster, err error) (waits []time.Duration, _ error) {
 	if err != nil {
 		return nil, err

@@ -15,7 +15,7 @@ import (
 	"github.com/klauspost/compress/gzip"
 )
 
-// The sizes of inputs, before -size scales them.
+// The default sizes of the generated inputs. The flag -size multiplies them.
 const (
 	csvRows    = 24_000_000
 	lineItems  = 6_000_000
@@ -28,13 +28,13 @@ const (
 
 func (b *bench) scaled(n int) int { return max(int(float64(n)*b.size), 1) }
 
-// sized generates an input that -size scales.
+// sized is like once, for an input whose size depends on the flag -size. Each size gets its own folder.
 func (b *bench) sized(name string, fill func(folder string) error) (string, error) {
 	return b.once(fmt.Sprintf("%s-%g", name, b.size), fill)
 }
 
-// once generates an input folder, unless an earlier run did. The folder gets its name only when
-// it is complete.
+// once generates an input folder by calling fill, unless the folder exists from an earlier run. It fills
+// the folder under a temporary name, so that an incomplete folder is never reused.
 func (b *bench) once(name string, fill func(folder string) error) (string, error) {
 	folder := filepath.Join(b.folder, name)
 	if _, err := os.Stat(folder); !errors.Is(err, fs.ErrNotExist) {
@@ -67,7 +67,8 @@ func writeFile(path string, fill func(w *bufio.Writer)) error {
 	return errors.Join(w.Flush(), f.Close())
 }
 
-// randomFiles generates n files from one sequence of random numbers.
+// randomFiles generates n files by calling fill for each. The random seed is fixed, so every run
+// generates the same data.
 func (b *bench) randomFiles(name string, n int, extension string, fill func(*bufio.Writer, *rand.Rand)) (string, error) {
 	return b.sized(name, func(folder string) error {
 		r := rand.New(rand.NewPCG(1, 1))
@@ -80,7 +81,8 @@ func (b *bench) randomFiles(name string, n int, extension string, fill func(*buf
 	})
 }
 
-// csvFiles generates the same records in n files, with quote around each text field.
+// csvFiles returns a generator of CSV input in n files, with quote around each text field. The records
+// are the same for every n.
 func csvFiles(n int, extension, quote string) func(*bench) (string, error) {
 	name := fmt.Sprint(extension, n)
 	if quote != "" {
@@ -114,7 +116,7 @@ func (b *bench) parquetFiles() (string, error) {
 	})
 }
 
-// copy has DuckDB write a query's answer to a file.
+// copy runs a query in DuckDB, and writes its result to a file.
 func (b *bench) copy(query, to, options string) error {
 	out, err := exec.Command(b.program("baseline"), "duckdb", fmt.Sprintf("COPY (%s) TO '%s' %s", query, to, options)).CombinedOutput()
 	if err != nil {
@@ -123,7 +125,7 @@ func (b *bench) copy(query, to, options string) error {
 	return nil
 }
 
-// lineItem selects rows for an imitation of the TPC-H table lineitem from a range of numbers.
+// lineItem is a query that generates rows like those of the TPC-H table lineitem, one for each number i.
 const lineItem = `SELECT i // 4 AS l_orderkey, hash(i) % 200000 AS l_partkey, hash(i, 1) % 10000 AS l_suppkey, i % 4 + 1 AS l_linenumber,
 	(1 + hash(i, 2) % 50)::DECIMAL(15, 2) AS l_quantity, ((90000 + hash(i, 3) % 10000000) / 100)::DECIMAL(15, 2) AS l_extendedprice,
 	(hash(i, 4) % 11 / 100)::DECIMAL(15, 2) AS l_discount, (hash(i, 5) % 9 / 100)::DECIMAL(15, 2) AS l_tax,
@@ -169,7 +171,8 @@ func (b *bench) jsonFiles() (string, error) {
 	})
 }
 
-// textFiles generates words as in a language: a few are frequent, and most are rare.
+// textFiles generates files of words. As in natural language, a few words are frequent and most are
+// rare.
 func (b *bench) textFiles() (string, error) {
 	return b.randomFiles("words", 16, "txt", func(w *bufio.Writer, r *rand.Rand) {
 		frequent := rand.NewZipf(r, 1.1, 4, 50_000)

@@ -14,22 +14,25 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Each round warms up for leaseWarm, and then counts leases for leaseTime.
+// Each round of the leases benchmark warms up for leaseWarm, and then counts finished leases for
+// leaseTime.
 const (
 	leaseWarm = 2 * time.Second
 	leaseTime = 3 * time.Second
-	// emptyBatches is large enough that the job outlasts the round.
+	// emptyBatches is the number of batches in the benchmark's job. It is so large that the job still
+	// runs when the measurement ends.
 	emptyBatches = 10_000_000
 )
 
-// leaseCost is the result of one round.
+// leaseCost is the result of one round of the leases benchmark.
 type leaseCost struct {
 	rate float64 // leases per second
 	time float64 // CPU microseconds per lease, summed over all processes
 }
 
-// leases measures three setups in turns, and compares each with the previous one. On a quiet machine,
-// the rates and the CPU times give the same ratios. On a busy one, trust the CPU times.
+// leases measures the cost of handing a batch to a worker (a lease) in three cluster setups, and
+// compares each setup with the previous one. It reports both leases per second and CPU time per lease.
+// On a busy machine, only the CPU times are reliable.
 func (b *bench) leases() error {
 	setups := []struct {
 		name  string
@@ -39,7 +42,9 @@ func (b *bench) leases() error {
 		{"without a log", func() (*cluster, error) { return startEmptyBatches(b.startWithoutLog()) }},
 		{"with a log", func() (*cluster, error) { return startEmptyBatches(b.startCluster()) }},
 	}
-	os.Setenv("GOGC", "400") // the same for every process, because this one has no ballast
+	// Give all processes the same garbage collection setting. Otherwise this process would collect more
+	// often than a real coordinator, which allocates a heap ballast.
+	os.Setenv("GOGC", "400")
 	debug.SetGCPercent(400)
 	rounds := make([][]leaseCost, len(setups))
 	for range b.runs {
@@ -73,7 +78,8 @@ func medianOf(n int, value func(i int) float64) float64 {
 	return all[n/2]
 }
 
-// measureLeases measures a cluster that is running a job, and then stops it.
+// measureLeases measures the lease rate and CPU time of a cluster that is running a job. It then stops
+// the cluster.
 func measureLeases(c *cluster, err error) (p leaseCost, _ error) {
 	if err != nil {
 		return p, err

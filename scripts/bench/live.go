@@ -19,14 +19,16 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// flow is a load on a Kafka topic, and the query that processes it.
+// flow is a Kafka workload: the rate and size of the messages, and the query that processes them.
 type flow struct {
 	name    string
 	rate    int // messages per second
 	bytes   int // the size of each message
 	latency string
 	query   string
-	window  time.Duration // latency counts from the window's end; if 0, from the message's time
+	// window is the length of the query's time windows. Latency is measured from the end of a window or,
+	// if window is 0, from the time at which a message was sent.
+	window time.Duration
 }
 
 const countPerWindow = "SELECT time_bucket(INTERVAL '2 s', make_timestamp(sent * 1000)) AS t, key, count(*) AS n, max(sent) AS sent FROM input GROUP BY t, key"
@@ -37,7 +39,7 @@ var flows = []flow{
 	{"count, 100,000/s of 100 B", 100_000, 100, "100ms", countPerWindow, 2 * time.Second},
 }
 
-// A flow warms up for settleFor, and is then measured for measureFor.
+// Each Kafka workload warms up for settleFor, and is then measured for measureFor.
 const (
 	settleFor  = 4 * time.Second
 	measureFor = 10 * time.Second
@@ -80,7 +82,8 @@ func createTopic(broker, name string) error {
 	return err
 }
 
-// startStream starts a Millrace job that reads the topic in and writes the topic out.
+// startStream starts a Millrace job that reads from the Kafka topic named by in, and writes to the topic
+// named by out.
 func (b *bench) startStream(broker string, f flow, in, out string) (*exec.Cmd, error) {
 	if err := createTopic(broker, out); err != nil {
 		return nil, err
@@ -122,10 +125,11 @@ func message(id, bytes int, at time.Time) []byte {
 	return append(append(m, strings.Repeat("x", max(bytes-len(m)-2, 0))...), '"', '}')
 }
 
-// produce sends n messages as fast as it can. If n is 0, it sends at the flow's rate until ctx ends.
+// produce sends n messages to a Kafka topic as fast as it can. If n is 0, it sends f.rate messages per
+// second until ctx ends.
 func produce(ctx context.Context, broker, to string, f flow, n int) error {
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic(to), kgo.ProducerLinger(time.Millisecond), kgo.MaxBufferedRecords(100_000),
-		kgo.MetadataMinAge(100*time.Millisecond)) // the topic is new
+		kgo.MetadataMinAge(100*time.Millisecond)) // the topic was just created, so refresh metadata quickly
 	if err != nil {
 		return err
 	}
@@ -145,7 +149,8 @@ func produce(ctx context.Context, broker, to string, f flow, n int) error {
 	return client.Flush(context.WithoutCancel(ctx))
 }
 
-// measureFlow prints the latency, CPU use and memory of the process that begin starts.
+// measureFlow runs the workload f against the process that the function begin starts. It prints that
+// process's latency, CPU use and memory.
 func (b *bench) measureFlow(broker string, f flow, name string, begin func(broker string, f flow, in, out string) (*exec.Cmd, error)) error {
 	in, out := "in-"+name, "out-"+name
 	if err := createTopic(broker, in); err != nil {
@@ -162,7 +167,7 @@ func (b *bench) measureFlow(broker string, f flow, name string, begin func(broke
 	}
 	defer job.Process.Kill()
 	reader, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.ConsumeTopics(out), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
-		kgo.FetchMaxWait(100*time.Millisecond), kgo.MetadataMinAge(100*time.Millisecond)) // the topic is new
+		kgo.FetchMaxWait(100*time.Millisecond), kgo.MetadataMinAge(100*time.Millisecond)) // the topic was just created, so refresh metadata quickly
 	if err != nil {
 		return err
 	}
@@ -229,7 +234,7 @@ func (b *bench) backlog(broker string) error {
 	}
 	defer job.Process.Kill()
 	reader, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.ConsumeTopics("drained"), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
-		kgo.FetchMaxWait(100*time.Millisecond), kgo.MetadataMinAge(100*time.Millisecond)) // the topic is new
+		kgo.FetchMaxWait(100*time.Millisecond), kgo.MetadataMinAge(100*time.Millisecond)) // the topic was just created, so refresh metadata quickly
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
-// Command bench compares Millrace with other programs that do the same work on the same machine.
-// It runs them in turns, checks that their answers agree, and prints the other's median wall time
-// divided by ours: above 1, Millrace is faster. Inputs are generated once, and kept in -folder.
+// Command bench compares Millrace with other programs that do the same work on the same machine. It runs
+// the programs alternately, and checks that their answers agree. It prints each program's median wall
+// time divided by Millrace's, so a ratio above 1 means that Millrace is faster. Inputs are generated
+// once, and kept in the folder that -folder names.
 //
 //	go run ./scripts/bench                             everything
 //	go run ./scripts/bench text                        reading text: DuckDB, Polars and plain Go
@@ -9,8 +10,8 @@
 //	go run ./scripts/bench -millrace ./millrace csv1   a binary that is already built
 //	go run ./scripts/bench -list                       all names
 //
-// Other names measure clusters and their behaviour under faults. This measures how long a large
-// ledger takes to restore:
+// Further benchmarks measure clusters and their behaviour under faults. The time to restore a
+// coordinator's state is measured by a Go benchmark instead:
 //
 //	go test ./coordinator/ledger/state -run - -bench Restore
 package main
@@ -32,12 +33,12 @@ import (
 type bench struct {
 	folder  string
 	runs    int
-	size    float64           // scales the inputs of comparisons
-	crowded time.Duration     // how long crowd lasts
+	size    float64           // the factor by which input sizes are multiplied
+	crowded time.Duration     // how long the attacks of the crowd benchmark last
 	given   map[string]string // paths of programs that are already built, by name
 }
 
-// packages are the programs that bench builds, by name.
+// packages maps the name of each program that bench builds to its Go package.
 var packages = map[string]string{"millrace": "./cmd/millrace", "functions": "./scripts/bench/functions", "baseline": "./scripts/bench/baseline"}
 
 func main() {
@@ -73,7 +74,7 @@ func main() {
 	}
 }
 
-// profiled calls run, and writes its profile to a path unless that is empty.
+// profiled calls run. If path is not empty, it writes a CPU profile of the call to that file.
 func profiled(path string, run func() error) error {
 	if path == "" {
 		return run()
@@ -121,7 +122,7 @@ func (b *bench) run(names []string) error {
 	if err := os.MkdirAll(b.folder, 0o755); err != nil {
 		return err
 	}
-	if !slices.Equal(names, []string{"scale"}) { // scale starts no program
+	if !slices.Equal(names, []string{"scale"}) { // the scale benchmark runs in this process, and needs no binaries
 		if err := b.build(); err != nil {
 			return err
 		}

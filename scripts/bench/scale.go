@@ -21,7 +21,8 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// The sizes of the benchmark scale, before -size scales them.
+// The default sizes for the benchmark named "scale". The flag -size multiplies the number of workers,
+// and with it the number of jobs.
 const (
 	scaleWorkers   = 1_000
 	jobsPerWorker  = 10
@@ -30,10 +31,10 @@ const (
 	callsAtOnce    = 64 // the client's concurrent calls
 )
 
-// scale prints the processor time per batch at two sizes. It is the time of this whole process,
-// so it includes the client and the simulated workers.
+// scale prints the CPU time per batch for two cluster sizes. It measures this whole process, so the time
+// includes the client and the simulated workers as well as the coordinator.
 func (b *bench) scale() error {
-	ballast := make([]byte, 64<<20) // a coordinator's process has the same, to collect garbage less often
+	ballast := make([]byte, 64<<20) // a real coordinator has the same ballast, which makes GC less frequent
 	defer runtime.KeepAlive(ballast)
 	fmt.Printf("%8s %7s %10s %8s %10s\n", "workers", "jobs", "batches", "wall s", "µs/batch")
 	for _, size := range []float64{b.size / 10, b.size} {
@@ -46,12 +47,12 @@ func (b *bench) scale() error {
 	return nil
 }
 
-// simulation is a real coordinator whose workers finish each lease at once.
+// simulation is a real coordinator with simulated workers, which report each batch as done immediately.
 type simulation struct {
 	workers  int
-	jobs     []string      // their IDs
+	jobs     []string      // the IDs of the submitted jobs
 	started  chan struct{} // closed when all jobs are submitted
-	finished chan struct{} // closed when all plans and batches are acknowledged
+	finished chan struct{} // closed when the coordinator has acknowledged the outcomes of all work
 	acks     atomic.Int64
 }
 
@@ -69,7 +70,7 @@ func (s *simulation) run(b *bench) error {
 	defer objects.Close()
 	coord, err := coordinator.New(coordinator.Config{
 		Store: objects, Lasting: true, Address: "scale", MaxJobs: 4 * len(s.jobs), KeepJobs: len(s.jobs),
-		Lease: time.Minute, // saturated processors must not make leases expire
+		Lease: time.Minute, // long enough that no lease expires when the CPU is saturated
 	})
 	if err != nil {
 		return err
@@ -102,7 +103,8 @@ func (s *simulation) run(b *bench) error {
 	return nil
 }
 
-// measure submits all jobs, lets the workers start, and prints the cost until the last batch.
+// measure submits all jobs, lets the workers start, and prints the time that it takes to finish all
+// batches.
 func (s *simulation) measure(ctx context.Context, server string) error {
 	client, err := api.Dial(server)
 	if err != nil {
@@ -110,7 +112,7 @@ func (s *simulation) measure(ctx context.Context, server string) error {
 	}
 	defer client.Close()
 	spec := integers(batchesPerJob, "nothing")
-	spec.Speculate = new(false) // a lease in a queue would look like a straggler, and run twice
+	spec.Speculate = new(false) // otherwise a queued batch would look like a straggler, and run twice
 	runtime.GC()
 	began, before := time.Now(), processorTime()
 	var group errgroup.Group
@@ -168,7 +170,7 @@ func processorTime() time.Duration {
 	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
 
-// work is one simulated worker.
+// work runs one simulated worker.
 func (s *simulation) work(name string, stream *memoryStream) error {
 	heartbeats := time.NewTicker(time.Second)
 	defer heartbeats.Stop()
@@ -199,7 +201,8 @@ func (s *simulation) work(name string, stream *memoryStream) error {
 	}
 }
 
-// count adds up acknowledgements, and signals the last one.
+// count counts the outcomes that the coordinator has acknowledged, and closes s.finished after the last
+// one.
 func (s *simulation) count(acks []*pb.OutcomeAck) error {
 	for _, ack := range acks {
 		if ack.GetRefused() != "" {
@@ -212,7 +215,7 @@ func (s *simulation) count(acks []*pb.OutcomeAck) error {
 	return nil
 }
 
-// The parts that all outcomes share.
+// Every outcome that a simulated worker reports reuses these values.
 var (
 	emptyElapsed  = durationpb.New(time.Millisecond)
 	emptyCounters = &pb.Counters{RecordsIn: 1}
@@ -227,7 +230,8 @@ var (
 	}
 )
 
-// outcomes reports leases as done and returns their credit. It returns nil for no leases.
+// outcomes builds a worker's message that reports leases as done and asks for as many new ones. It
+// returns nil if leases is empty.
 func outcomes(leases []*pb.Lease) *pb.SessionRequest {
 	if len(leases) == 0 {
 		return nil
@@ -246,8 +250,8 @@ func outcomes(leases []*pb.Lease) *pb.SessionRequest {
 	return request
 }
 
-// memoryStream is the coordinator's end of a session without a network. It still decodes each
-// request and encodes each response, as gRPC would.
+// memoryStream is an in-memory replacement for the gRPC stream between the coordinator and a worker. It
+// still decodes each request and encodes each response, so that this CPU time is measured too.
 type memoryStream struct {
 	grpc.ServerStream
 	ctx       context.Context

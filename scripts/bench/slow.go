@@ -26,7 +26,8 @@ var sleepJobs = []sleepJob{
 	{"the same, collected at the end", 400_000, 50 * time.Microsecond, "sleep-and-count", nil},
 }
 
-// slow runs each job on three healthy workers, and again with a fourth that is ten times slower.
+// slow measures the effect of a slow worker. It runs each job on three healthy workers, and again with a
+// fourth worker that is ten times slower.
 func (b *bench) slow() error {
 	fmt.Printf("%-36s %8s %8s %7s %13s\n", "", "three s", "four s", "ratio", "ran twice %")
 	for _, s := range sleepJobs {

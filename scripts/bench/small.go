@@ -13,7 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// smallTime is how long each measurement lasts.
+// smallTime is how long each measurement of the benchmark "small" lasts.
 const smallTime = 5 * time.Second
 
 // small measures clients that each submit a one-batch job, read its result, and repeat. It runs 20
@@ -71,7 +71,7 @@ func (c *cluster) repeatJob(connections int, spec *pb.JobSpec) (times []time.Dur
 					mu.Unlock()
 				}
 			}
-			if api.CodeOf(err) != api.Timeout { // the timeout is the normal end
+			if api.CodeOf(err) != api.Timeout { // the loop normally ends with a timeout, after smallTime
 				mu.Lock()
 				errs = errors.Join(errs, err)
 				mu.Unlock()

@@ -13,11 +13,12 @@ import (
 	"strings"
 )
 
-// memoryLimit is the memory of each program or worker in the benchmarks that must spill. -size
-// doesn't scale it.
+// memoryLimit is the memory limit of each program or worker in the benchmarks that force data to spill
+// to disk. The flag -size doesn't change it.
 const memoryLimit = "1GiB"
 
-// spreadMeasurements measure joins, groups, windows and sorts. The name "spread" selects all of them.
+// spreadMeasurements measure joins, groups, windows and sorts. The argument "spread" on the command line
+// runs all of them.
 var spreadMeasurements = []measurement{
 	{"tpch1", "TPC-H at scale factor 1, Parquet, against DuckDB (wanted: 0.87 in sum, 0.67 for each query), and two workers against one (wanted: 1.5 in sum)",
 		spread(tpch(1), againstDuckDB(""), twoAgainstOne(""))},
@@ -34,22 +35,23 @@ var spreadMeasurements = []measurement{
 // task is a query over files.
 type task struct {
 	name, sql string
-	tables    map[string]string // patterns, by name; "input" is the job's source
+	tables    map[string]string // file patterns, by table name; the table "input" is the job's main input
 	format    string            // the format of the result's files; empty to print CSV
-	answer    string            // the first entrant's answer; all others must agree, also in later matches
+	answer    string            // the answer of the first program that ran the task; every later run must match it
 }
 
-// entrant is a program that runs tasks. It writes a result's files into the folder out.
+// entrant is a program whose speed is compared. command returns the command that runs task t and writes
+// any result files to the folder out.
 type entrant struct {
 	name    string
 	command func(t task, out string) *exec.Cmd
 }
 
-// match times two entrants on the tasks.
+// match is a benchmark that compares the speed of two programs on the given tasks.
 type match func(b *bench, tasks []task) error
 
-// spread generates the input of tasks and runs matches on them. It deletes the input afterwards,
-// because it is large.
+// spread returns a benchmark that calls generate to create tasks and their input files, and then runs
+// each of matches on these tasks. It deletes the input afterwards, because the files are large.
 func spread(generate func(b *bench, folder string) ([]task, error), matches ...match) func(*bench) error {
 	return func(b *bench) error {
 		folder, err := os.MkdirTemp(b.folder, "spread-")
@@ -69,7 +71,7 @@ func spread(generate func(b *bench, folder string) ([]task, error), matches ...m
 	}
 }
 
-// flags are the arguments of millrace run or submit for a task.
+// flags returns the arguments with which `millrace run` or `millrace submit` runs the task.
 func (t task) flags(out string) []string {
 	args := []string{"--quiet", "--sql", t.sql}
 	for _, name := range slices.Sorted(maps.Keys(t.tables)) {
@@ -85,7 +87,8 @@ func (t task) flags(out string) []string {
 	return append(args, "--output-format", t.format, "--output", out+"/")
 }
 
-// memoryFlags limits Millrace's memory; an empty limit keeps the default.
+// memoryFlags returns the flags that limit Millrace's memory. For an empty limit it returns none, which
+// keeps the default.
 func memoryFlags(limit string) []string {
 	if limit == "" {
 		return nil
@@ -93,7 +96,7 @@ func memoryFlags(limit string) []string {
 	return []string{"--max-memory", limit}
 }
 
-// local is millrace run.
+// local returns the program that runs tasks with `millrace run`, under the given memory limit.
 func (b *bench) local(memory string) entrant {
 	return entrant{"Millrace", func(t task, out string) *exec.Cmd {
 		return exec.Command(b.program("millrace"), slices.Concat([]string{"run"}, memoryFlags(memory), t.flags(out))...)
@@ -130,8 +133,8 @@ func againstGNUSort(b *bench, tasks []task) error {
 	}})
 }
 
-// twoAgainstOne compares two clusters, each with a store in a folder. A worker has one slot, and its Go
-// code runs on one core.
+// twoAgainstOne compares a cluster of two workers with a cluster of one. Each cluster has its store in a
+// folder. Each worker has one slot, and its Go code runs on one core.
 func twoAgainstOne(memory string) match {
 	return func(b *bench, tasks []task) error {
 		var entrants []entrant
@@ -155,7 +158,8 @@ func twoAgainstOne(memory string) match {
 	}
 }
 
-// race prints the median times of two entrants for each task and in sum, and the other's time divided by ours.
+// race runs two programs on the tasks. For each task and for the total, it prints both median times and
+// their ratio (other divided by ours).
 func (b *bench) race(tasks []task, ours, other entrant) error {
 	fmt.Printf("%-8s %10s %10s %7s\n", "seconds", ours.name, other.name, "ratio")
 	report := func(name string, ours, other float64) {
@@ -177,7 +181,8 @@ func (b *bench) race(tasks []task, ours, other entrant) error {
 	return nil
 }
 
-// turns runs two entrants in turns. The first turn warms the caches and checks that the answers agree.
+// turns runs two programs on a task alternately, for several rounds. The first round warms the caches
+// and checks that the answers agree.
 func (b *bench) turns(t *task, entrants [2]entrant) (runs [2][]measured, err error) {
 	out := filepath.Join(b.folder, "out")
 	defer os.RemoveAll(out)
@@ -200,8 +205,9 @@ func (b *bench) turns(t *task, entrants [2]entrant) (runs [2][]measured, err err
 	return runs, nil
 }
 
-// verify compares a run's printed answer, or a checksum of its files, with the task's first answer.
-// The checksum covers the order of lines, but not the order of Parquet rows.
+// verify checks that a run's answer equals that of the task's first run. The answer is the printed
+// output or, if the task writes files, their checksum. The checksum depends on the order of text lines,
+// but not on the order of Parquet rows.
 func (b *bench) verify(t *task, run measured, out string) (err error) {
 	switch t.format {
 	case "parquet":
@@ -212,7 +218,7 @@ func (b *bench) verify(t *task, run measured, out string) (err error) {
 	if err != nil {
 		return err
 	}
-	answer := strings.ReplaceAll(run.output, `"`, "") // the programs quote different fields
+	answer := strings.ReplaceAll(run.output, `"`, "") // ignore quotes, because the programs quote CSV fields differently
 	t.answer = cmp.Or(t.answer, answer)
 	return sameAnswer(answer, t.answer)
 }

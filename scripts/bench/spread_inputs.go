@@ -18,8 +18,8 @@ const tableFiles = 16
 
 var tpchTables = []string{"customer", "lineitem", "nation", "orders", "part", "partsupp", "region", "supplier"}
 
-// tpch generates TPC-H with DuckDB's extension. Each step of the generator writes one file of each
-// table, and has at most the data of scale factor 1 in memory.
+// tpch generates the TPC-H tables with DuckDB's tpch extension. To limit memory, it works in steps of at
+// most scale factor 1. Each step writes one file of each table.
 func tpch(scaleFactor float64) func(*bench, string) ([]task, error) {
 	return func(b *bench, folder string) ([]task, error) {
 		load, err := tpc.Load("tpch")
@@ -58,7 +58,8 @@ func tpch(scaleFactor float64) func(*bench, string) ([]task, error) {
 	}
 }
 
-// parquetTable writes a table whose columns are expressions over the row number i, and returns its pattern.
+// parquetTable generates a table as Parquet files, and returns the pattern that matches them. columns is
+// a SQL select list, in which i is the row number.
 func (b *bench) parquetTable(folder, name, columns string, rows int) (string, error) {
 	for file := range tableFiles {
 		query := fmt.Sprintf("SELECT %s FROM range(%d, %d) numbers(i)", columns, file*rows/tableFiles, (file+1)*rows/tableFiles)
@@ -69,8 +70,8 @@ func (b *bench) parquetTable(folder, name, columns string, rows int) (string, er
 	return filepath.Join(folder, name+"-*.parquet"), nil
 }
 
-// largeJoin generates two tables with 100 bytes of values in each row: three numbers and a note. The
-// notes repeat, so the files are smaller. The query reads the numbers.
+// largeJoin generates two tables and a query that joins them. Each row has 100 bytes: three numbers and
+// a text column. The texts repeat, so the files compress well. The query reads only the numbers.
 func largeJoin(b *bench, folder string) ([]task, error) {
 	const rest = "(hash(i, 1) % 1000)::BIGINT AS kind, (hash(i, 2) % 100000)::BIGINT AS amount, rpad('note ' || hash(i, 3) % 1000, 76, '.') AS note"
 	rows := b.scaled(50_000_000)

@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// The standby gets standbySettles to start up, and is then measured for standbyTime.
+// The benchmark waits standbySettles for the standby coordinator to start up, and then measures it for
+// standbyTime.
 const (
 	standbySettles = 3 * time.Second
 	standbyTime    = 20 * time.Second

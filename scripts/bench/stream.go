@@ -16,7 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 )
 
-// startWithoutLog starts a cluster whose coordinator runs in this process and keeps no log.
+// startWithoutLog starts a cluster whose coordinator runs in this process and keeps its state only in
+// memory.
 func (b *bench) startWithoutLog() (*cluster, error) {
 	var member *gossip.Gossip
 	coord, err := coordinator.New(coordinator.Config{Leads: func(term uint64, log gossip.LogName) { member.Lead(term, log) }})
@@ -42,10 +43,10 @@ func (b *bench) startWithoutLog() (*cluster, error) {
 	return c, nil
 }
 
-// startBareStreams starts three processes that exchange lease messages with this one over bare gRPC
-// streams, without a coordinator or workers.
+// startBareStreams starts three processes that exchange lease messages with this process over plain gRPC
+// streams. With no coordinator or worker involved, this measures the cost of gRPC alone.
 func (b *bench) startBareStreams() (*cluster, error) {
-	coord, err := coordinator.New(coordinator.Config{}) // only for its server options
+	coord, err := coordinator.New(coordinator.Config{}) // never run; it only provides the gRPC server options
 	if err != nil {
 		return nil, err
 	}
@@ -63,8 +64,8 @@ func (b *bench) startBareStreams() (*cluster, error) {
 	return c, err
 }
 
-// serveHere starts a gRPC server with a coordinator's options in this process, on a free loopback
-// port.
+// serveHere starts a gRPC server in this process, on a free loopback port. It uses the server options of
+// coord.
 func (b *bench) serveHere(coord *coordinator.Coordinator, register func(*grpc.Server)) (*cluster, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -78,18 +79,18 @@ func (b *bench) serveHere(coord *coordinator.Coordinator, register func(*grpc.Se
 	return c, err
 }
 
-// streamWindow is the number of leases in flight on a bare stream. It equals the most leases that a
-// worker queues.
+// streamWindow is the number of unanswered leases that bareStream keeps on each stream. It equals the
+// maximum length of a real worker's queue.
 const streamWindow = 4096
 
-// bareStream grants leases unconditionally. Its messages are those of a real session with empty
-// batches, but it schedules and records nothing.
+// bareStream imitates a coordinator that grants leases without any scheduling or bookkeeping. Its
+// messages are the same as a real coordinator sends for empty batches.
 type bareStream struct {
 	pb.UnimplementedWorkerServiceServer
 	done atomic.Int64
 }
 
-// Session grants one new lease for each outcome.
+// Session grants one new lease for each lease that the client reports as done.
 func (s *bareStream) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.SessionResponse]) error {
 	var granted int64
 	next := func(n int) (leases []*pb.Lease) {
@@ -117,7 +118,8 @@ func (s *bareStream) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, 
 	}
 }
 
-// digest has the length of a real job context's digest.
+// digest stands in for the SHA-256 hash by which a lease refers to its job, so that messages have a
+// realistic size.
 const digest = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 
 var source = &pb.Fragment{Extent: emptyBatches}

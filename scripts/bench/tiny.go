@@ -13,7 +13,7 @@ func (b *bench) tiny() error {
 		name  string
 		lines int
 		ours  []string
-		bare  string // the command of ./baseline that does the same work, or empty
+		bare  string // the subcommand of the baseline program that does the same work, or empty
 	}{
 		{"function", 200_000, []string{"functions", "--function", "sha"}, ""},
 		{"SQL", 20_000, []string{"millrace", "--sql", "SELECT upper(line) AS line FROM batch"}, "queries"},

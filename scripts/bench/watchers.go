@@ -13,12 +13,14 @@ import (
 
 const (
 	watchingClients = 2_000
-	// connectingAtOnce stays below the coordinator's limit for open handshakes.
+	// connectingAtOnce is how many clients connect at the same time. It is below the coordinator's limit
+	// for concurrent TLS handshakes.
 	connectingAtOnce = 64
 )
 
-// watchers follows one job over many TLS connections with one certificate. It measures the
-// coordinator's peak memory, and how long the job's end takes to reach all clients.
+// watchers has many clients watch one job, each over its own TLS connection but all with the same
+// certificate. It measures the coordinator's peak memory, and how long it takes until all clients learn
+// that the job has ended.
 func (b *bench) watchers() error {
 	c, err := b.newCluster("MILLRACE_MAX_MEMORY=1GiB")
 	if err != nil {
@@ -40,7 +42,7 @@ func (b *bench) watchers() error {
 	defer owner.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
-	job, err := owner.Submit(ctx, integers(1, "clock"), "") // it waits, because there is no worker
+	job, err := owner.Submit(ctx, integers(1, "clock"), "") // the job stays pending, because there is no worker
 	if err != nil {
 		return err
 	}
@@ -48,7 +50,7 @@ func (b *bench) watchers() error {
 	all, ctx := errgroup.WithContext(ctx)
 	connecting := make(chan struct{}, connectingAtOnce)
 	for i := 0; i < watchingClients+connectingAtOnce && ctx.Err() == nil; i++ {
-		select { // the last rounds wait until every client has its first update
+		select { // the extra iterations start no client; they wait until every client has its first update
 		case connecting <- struct{}{}:
 		case <-ctx.Done():
 		}
@@ -69,7 +71,7 @@ func (b *bench) watchers() error {
 	return nil
 }
 
-// watchToEnd follows a job over a new connection until it is cancelled.
+// watchToEnd watches a job over a new connection, until the job is cancelled.
 func watchToEnd(ctx context.Context, connect func() (*api.Client, error), id string, began func()) error {
 	client, err := connect()
 	if err != nil {

@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// query runs statements in a plain DuckDB with all its defaults, and prints the answer to the last
-// one as CSV. A semicolon and a newline separate the statements.
+// query runs SQL statements in DuckDB with its default settings, and prints the result of the last one
+// as CSV. The statements are separated by ";\n".
 func query(script string) error {
 	statements := strings.Split(script, ";\n")
 	setup, sql := statements[:len(statements)-1], statements[len(statements)-1]

@@ -54,11 +54,12 @@ func lines(path string, do func(line []byte)) error {
 	return s.Err()
 }
 
-// shards is the number of maps over which each core spreads its words.
+// shards is the number of maps into which each goroutine splits its word counts, so that the maps can be
+// merged in parallel.
 const shards = 16
 
-// counts holds one goroutine's word counts. The map gives a word's index in the slices, so counting a
-// known word allocates nothing.
+// counts holds one goroutine's word counts for one shard. The map gives a word's index in the slices, so
+// counting a known word allocates nothing.
 type counts struct {
 	indexes map[string]int
 	words   []string
@@ -76,8 +77,9 @@ func (c *counts) add(word []byte, n int64) {
 	c.totals[index] += n
 }
 
-// words prints the sorted word counts of the files. Each core counts into its own shards, chosen by
-// the word's hash. Each shard is then merged on one core.
+// words counts the words in the files that match pattern, and prints the counts in sorted order. Each
+// goroutine counts into its own maps (shards), and a word's hash selects the shard. The shards are then
+// merged in parallel.
 func words(pattern string) error {
 	var seed = maphash.MakeSeed()
 	idle := make(chan *[shards]counts, runtime.GOMAXPROCS(0))
@@ -162,7 +164,8 @@ func printCounts(shards [][]entry) error {
 	}
 }
 
-// sha prints twenty rounds of SHA-256 over each line, in the order of files.
+// sha hashes each line of the matching files twenty times with SHA-256, and prints the hashes in input
+// order.
 func sha(pattern string) error {
 	paths, _ := filepath.Glob(pattern)
 	outputs := make([]bytes.Buffer, len(paths))

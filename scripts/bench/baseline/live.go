@@ -17,10 +17,10 @@ type message struct {
 	Key  string `json:"key"`
 }
 
-// live reads one topic and writes another. Its argument is "BROKER IN OUT WINDOW ONCE". If WINDOW is
-// 0, it writes every tenth message. Otherwise it writes each key's count per window. It saves no
-// state. If ONCE is true, it writes the results of each poll in a transaction, as exactly-once
-// delivery requires.
+// live reads one Kafka topic and writes another. Its argument is "BROKER IN OUT WINDOW ONCE". If WINDOW
+// is 0, it copies every tenth message. Otherwise it writes each key's count per time window. It saves no
+// state. If ONCE is true, it writes the results of each poll in a transaction, as exactly-once delivery
+// requires.
 func live(argument string) error {
 	var broker, in, out, window string
 	var once bool
@@ -82,7 +82,7 @@ func live(argument string) error {
 
 // windows counts messages by time window and key.
 type windows struct {
-	length  int64           // in milliseconds; 0 for none
+	length  int64           // the length of a window in milliseconds; 0 for no windows
 	reached map[int32]int64 // each partition's latest message time
 	counts  map[int64]map[string]int
 }
@@ -96,7 +96,8 @@ func (w *windows) add(partition int32, m message) {
 	w.counts[start][m.Key]++
 }
 
-// flush emits and deletes the windows that all partitions have passed.
+// flush emits and deletes the finished windows. A window is finished when every partition has delivered
+// a message from after the window's end.
 func (w *windows) flush(emit func(row any)) {
 	var watermark int64
 	for _, at := range w.reached {

@@ -1,5 +1,5 @@
-// Command baseline has the plain Go and plain DuckDB programs that bench compares Millrace with. Each
-// runs in one process.
+// Command baseline contains the plain Go and plain DuckDB programs that the benchmarks compare with
+// Millrace. Each runs in one process.
 package main
 
 import (

@@ -10,8 +10,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// stream answers each lease on a bare gRPC stream with a worker's outcome for an empty batch. It runs
-// until the stream breaks.
+// stream imitates a worker on a plain gRPC stream: it immediately reports each batch that it receives as
+// done. It runs until the stream breaks.
 func stream(address string) error {
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {

@@ -1,4 +1,4 @@
-// Command functions has the Go functions that bench measures.
+// Command functions is a Millrace binary that includes the Go functions for the benchmarks.
 package main
 
 import (
@@ -36,8 +36,8 @@ func sha(line []byte, emit func(string)) error {
 	return nil
 }
 
-// task takes 20 ms, and logs when it begins and when it ends. The line "task kills" exits the process,
-// and "task hangs" never returns.
+// task waits for 20 ms, and logs when it begins and when it ends. Two input lines simulate faults: for
+// "task kills" it exits the process, and for "task hangs" it never returns.
 func task(line string, emit func(string)) error {
 	if err := logEvent("begin", line); err != nil {
 		return err
@@ -69,15 +69,16 @@ func appendToLog(line string) error {
 	return errors.Join(err, file.Close())
 }
 
-// pending holds the time that sleep still owes, and the number of lines that it hasn't logged yet.
+// pending accumulates short waits for the function sleep: the time that it has yet to wait, and the
+// number of lines that it has yet to log.
 var pending struct {
 	sync.Mutex
 	owed  time.Duration
 	begun int
 }
 
-// sleep takes the duration at the start of the line, multiplied by $BENCH_SLOW if that is set. It
-// combines short durations into one sleep of at least 1 ms, and logs how many lines each sleep covers.
+// sleep waits for the duration at the start of the line, multiplied by $BENCH_SLOW if that is set. It
+// combines short durations into one wait of at least 1 ms, and logs how many lines each wait covers.
 func sleep(line string, emit func(string)) error {
 	emit(line)
 	text, _, _ := strings.Cut(line, " ")

@@ -345,9 +345,9 @@ func (c *Coordinator) frames(ctx context.Context, o *pb.Output, buffer *frameBuf
 // no error.
 func ended(o *pb.Output, outputs int64, err error) error {
 	switch {
-	case errors.Is(err, io.EOF) && outputs == o.Count:
+	case err == io.EOF && outputs == o.Count:
 		return nil
-	case errors.Is(err, io.EOF):
+	case err == io.EOF:
 		return damaged(o, fmt.Errorf("it has %d outputs in place of %d", outputs, o.Count))
 	case errors.Is(err, store.ErrMissing):
 		return damaged(o, errors.New("it is gone from the store"))

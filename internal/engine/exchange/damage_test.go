@@ -2,11 +2,14 @@ package exchange
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"testing"
+	"testing/iotest"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
@@ -100,6 +103,34 @@ func TestAChangedByteIsNeverRead(t *testing.T) {
 				}
 			}
 			in.Flip("", 0, 0)
+		}
+	}
+}
+
+// hangingUp is a store whose connection is closed at an offset. An HTTP client's error then wraps io.EOF.
+type hangingUp struct {
+	store.Store
+	at int64
+}
+
+func (h hangingUp) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	data, err := store.ReadAll(ctx, h.Store, name, offset, length)
+	if err != nil || offset+int64(len(data)) <= h.at {
+		return io.NopCloser(bytes.NewReader(data)), err
+	}
+	before := bytes.NewReader(data[:max(h.at-offset, 0)])
+	return io.NopCloser(io.MultiReader(before, iotest.ErrReader(fmt.Errorf("get %s: %w", name, io.EOF)))), nil
+}
+
+func TestAClosedConnectionIsNotTheEndOfAnOutput(t *testing.T) {
+	in := store.NewMemory()
+	for _, o := range everyKind(t, in) {
+		var err error
+		for _, part := range Parts(hangingUp{in, o.GetObjectBytes() / 2}, []*pb.Output{o}) {
+			_, err = consume(t.Context(), part)
+		}
+		if err == nil || errors.Is(err, store.ErrDamaged) {
+			t.Errorf("%s: got %v, want the store's error", o.GetObject(), err)
 		}
 	}
 }

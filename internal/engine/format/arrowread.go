@@ -121,8 +121,15 @@ func (next arrowMessages) reader() (*ipc.Reader, error) {
 	return ipc.NewReaderFromMessageReader(next, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
 }
 
-// Message reads the next message.
-func (next arrowMessages) Message() (*ipc.Message, error) { return next() }
+// Message reads the next message. An error that wraps io.EOF becomes plain text, because
+// ipc.Reader would take it for the stream's end.
+func (next arrowMessages) Message() (*ipc.Message, error) {
+	m, err := next()
+	if err != io.EOF && errors.Is(err, io.EOF) {
+		return nil, errors.New(err.Error())
+	}
+	return m, err
+}
 
 // Retain does nothing: the garbage collector frees messages.
 func (arrowMessages) Retain() {}

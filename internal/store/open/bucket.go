@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -227,6 +228,8 @@ func (r *reader) open() error {
 	case r.bucket.classify(err) == pastEnd:
 		r.body = http.NoBody
 		return nil
+	case errors.Is(err, io.EOF): // readers would take it for the object's end
+		return fmt.Errorf("the bucket closed the connection: %v", err)
 	}
 	return err
 }

@@ -6,6 +6,9 @@ import (
 	"fmt"
 	"io"
 	"iter"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
 	"slices"
 	"strings"
 	"sync"
@@ -145,6 +148,20 @@ func TestReadFailsIfTheProviderGoesDown(t *testing.T) {
 	}
 	if err := r.Close(); err != nil {
 		t.Error(err)
+	}
+}
+
+// Readers would take an error that wraps io.EOF for the object's end.
+func TestAClosedConnectionIsNotEOF(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }))
+	defer server.Close()
+	s, err := openBucket(&url.URL{Scheme: "gs", Host: "bucket", RawQuery: "endpoint=" + server.URL})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	if _, err := s.Read(t.Context(), "name", 0, -1); err == nil || errors.Is(err, io.EOF) {
+		t.Errorf("got %v, want an error that doesn't wrap io.EOF", err)
 	}
 }
 

@@ -32,7 +32,7 @@ type verifier struct {
 func (v *verifier) Read(into []byte) (int, error) {
 	n, err := v.content.Read(into)
 	v.sum.Write(into[:n])
-	if errors.Is(err, io.EOF) && !bytes.Equal(v.sum.Sum(nil), v.want) {
+	if err == io.EOF && !bytes.Equal(v.sum.Sum(nil), v.want) {
 		return 0, ErrUploadDiffers // io.ReadFull would drop an error that comes with bytes
 	}
 	return n, err

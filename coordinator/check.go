@@ -179,7 +179,7 @@ func verify(ctx context.Context, s store.Store, object store.Object, list *pb.Fi
 		}
 		return nil
 	case strings.HasPrefix(name, output.FileListPrefix(output.JobOf(name))):
-		return nil // no plan has its hash, so nothing can read it
+		return filelist.Verify(ctx, s, object)
 	default:
 		return output.Verify(ctx, s, name)
 	}

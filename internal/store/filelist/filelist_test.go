@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/storetest"
 )
 
 // countingStore is a store that counts the bytes requested from it, and can fail.
@@ -130,5 +131,22 @@ func TestReaderDetectsDamage(t *testing.T) {
 	s.err = io.ErrClosedPipe
 	if _, err := splitsOf(t, NewReader(s), list, split(0, 0, 10)); errors.Is(err, store.ErrDamaged) || !errors.Is(err, s.err) {
 		t.Errorf("a store outage: got %v, want the store's error", err)
+	}
+}
+
+func TestVerifyNeedsNoPlan(t *testing.T) {
+	written, list := writeList(t, 2*blockFiles+1, "/")
+	s, object := storetest.NewDamaged(written), store.Object{Name: "list", Size: list.GetObjectBytes()}
+	if err := Verify(t.Context(), s, object); err != nil {
+		t.Fatal(err)
+	}
+	for at := range object.Size {
+		if at > indexBytes(list.GetFiles()) && at%100 != 0 && at != object.Size-1 {
+			continue
+		}
+		s.Flip("list", at, storetest.Always)
+		if err := Verify(t.Context(), s, object); !errors.Is(err, store.ErrDamaged) {
+			t.Errorf("byte %d changed: got %v, want ErrDamaged", at, err)
+		}
 	}
 }

@@ -93,6 +93,27 @@ func (r *Reader) Splits(ctx context.Context, list *pb.FileList, ends []*pb.Split
 	}
 }
 
+// Verify checks a list that no plan names against its own index, and returns a store.Damage if they
+// differ.
+func Verify(ctx context.Context, s store.Store, object store.Object) error {
+	var index []byte                // it ends with the entry of the block that ends the object
+	most := indexBytes(object.Size) // a file takes at least one byte
+	_, err := store.ReadIntact(ctx, s, object.Name, 0, most, func(start []byte) bool {
+		for end := entryBytes; end <= len(start); end += entryBytes {
+			if index = start[:end]; binary.BigEndian.Uint64(index[end-entryBytes:]) == uint64(object.Size) {
+				return true
+			}
+		}
+		return false
+	})
+	blocks, sum := int64(len(index)/entryBytes), sha256.Sum256(index)
+	r, list := NewReader(s), &pb.FileList{Object: object.Name, Files: blocks * blockFiles, Sha256: sum[:]}
+	for n := int64(0); n < blocks && err == nil; n++ {
+		_, err = r.block(ctx, list, n)
+	}
+	return err
+}
+
 // block returns a list's nth block.
 func (r *Reader) block(ctx context.Context, list *pb.FileList, n int64) ([]byte, error) {
 	index, err := r.read(ctx, part{list.GetObject(), 0, indexBytes(list.GetFiles()), string(list.GetSha256())})

@@ -1,7 +1,11 @@
 package stream
 
 import (
+	"bytes"
 	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
 	"maps"
 	"slices"
 
@@ -36,6 +40,22 @@ func (k *keeper) marked() ([]byte, error) {
 	return k.marks.encode(m)
 }
 
+// seal wraps a mark's head in JSON with the CRC-32 of the base and the head. BaseSum is the CRC-32 of
+// the base, and 0 if there is none.
+func seal(head []byte, baseSum uint32) []byte {
+	return fmt.Appendf(nil, `{"Sum":%d,"Head":%s}`, crc32.Update(baseSum, crc32.IEEETable, head), head)
+}
+
+// unseal verifies a mark's checksum, and returns its parts.
+func unseal(data []byte) (head, base []byte, _ error) {
+	head, base = sinks.SplitMark(data)
+	var s struct{ Head json.RawMessage }
+	if json.Unmarshal(head, &s) != nil || !bytes.Equal(head, seal(s.Head, crc32.ChecksumIEEE(base))) {
+		return nil, nil, errors.New("it is damaged: it doesn't match its checksum")
+	}
+	return s.Head, base, nil
+}
+
 // smallMark is the size up to which a mark is written whole with each commit, in bytes.
 const smallMark = 16 << 10
 
@@ -43,6 +63,7 @@ const smallMark = 16 << 10
 // changes since. Idle files are only in the base, which sinks don't rewrite.
 type markEncoder struct {
 	base      []byte
+	sum       uint32            // of the base
 	epoch     uint64            // of the base
 	positions sources.Positions // of the base
 	written   int               // bytes of all heads since the base
@@ -58,9 +79,9 @@ func (e *markEncoder) encode(m mark) ([]byte, error) {
 	whole, err := json.Marshal(m)
 	if err != nil || len(whole) <= smallMark {
 		*e = markEncoder{}
-		return whole, err
+		return seal(whole, 0), err
 	}
-	*e = markEncoder{base: whole, epoch: m.Epoch, positions: maps.Clone(m.Positions)}
+	*e = markEncoder{base: whole, sum: crc32.ChecksumIEEE(whole), epoch: m.Epoch, positions: maps.Clone(m.Positions)}
 	head, err := e.head(m)
 	return sinks.JoinMark(head, e.base), err
 }
@@ -74,13 +95,17 @@ func (e *markEncoder) head(m mark) ([]byte, error) {
 	}
 	m.Positions, m.Ends = moved, endsAfter(m.Ends, e.epoch)
 	head, err := json.Marshal(m)
+	head = seal(head, e.sum)
 	e.written += len(head)
 	return head, err
 }
 
 // decodeMark reverses encode. The result may have files that were forgotten since its base.
 func decodeMark(data []byte) (*mark, error) {
-	head, rest := sinks.SplitMark(data)
+	head, rest, err := unseal(data)
+	if err != nil {
+		return nil, err
+	}
 	m := &mark{}
 	if len(rest) == 0 {
 		return m, json.Unmarshal(head, m)

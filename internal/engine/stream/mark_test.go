@@ -2,6 +2,7 @@ package stream
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"io"
 	"maps"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/stream/sinks"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
@@ -42,6 +44,55 @@ func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
 		before = base
 		if m, err := decodeMark(data); err != nil || m.Epoch != k.Epoch || !maps.Equal(m.Positions, k.Positions) || !reflect.DeepEqual(m.Ends, k.ends) {
 			t.Fatalf("epoch %d: the decoded mark differs: %v", k.Epoch, err)
+		}
+	}
+}
+
+// A changed byte in the note of a file sink would lose or repeat records.
+func TestAChangedByteNeverChangesAMark(t *testing.T) {
+	folder := t.TempDir()
+	all, err := roots.Open([]string{folder})
+	if err != nil {
+		t.Fatal(err)
+	}
+	open := func() *sinks.Files {
+		return &sinks.Files{Roots: all, To: &pb.FileSink{Folder: folder}, Format: pb.Format_FORMAT_CSV, Job: "j"}
+	}
+	last := func() (*mark, error) {
+		data, err := open().Last(t.Context())
+		if err != nil || len(data) == 0 {
+			return nil, err
+		}
+		return decodeMark(data)
+	}
+	for i, files := range []int{1, 400} { // the second mark has a base
+		k, sink := bareKeeper(), open()
+		for file := range files {
+			k.Positions[fmt.Sprintf("%040d", file)] = 1234
+		}
+		k.sink = sink
+		_, err := sink.Begin(t.Context())
+		if err = cmp.Or(err, k.write(t.Context(), &sinks.Results{Text: []byte("a\n")})); err != nil {
+			t.Fatal(err)
+		}
+		path := filepath.Join(folder, "_progress-j", "notes", fmt.Sprintf("%08d", i+1))
+		note, errNote := os.ReadFile(path)
+		want, err := last()
+		if err != nil || errNote != nil {
+			t.Fatal(err, errNote)
+		}
+		for at := range min(len(note), 500) {
+			changed := bytes.Clone(note)
+			changed[at] ^= 1
+			if err := os.WriteFile(path, changed, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			if got, err := last(); err == nil {
+				t.Fatalf("the change of byte %d is not noticed (the mark is the same: %v): %.500s", at, reflect.DeepEqual(got, want), changed)
+			}
+		}
+		if err := os.WriteFile(path, note, 0o600); err != nil {
+			t.Fatal(err)
 		}
 	}
 }

@@ -9,9 +9,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -96,8 +99,20 @@ func (f *Files) Last(context.Context) ([]byte, error) {
 	if err := json.NewDecoder(io.LimitReader(from, maxNoteBytes)).Decode(&last); err != nil {
 		return nil, fmt.Errorf("read %s: %w", f.notePath(f.last), err)
 	}
-	f.file = filepath.Base(last.File)
+	if len(last.Mark) == 0 || !f.isPart(last.File, f.last) { // the mark has its own checksum
+		return nil, fmt.Errorf("%s is damaged: it lacks its mark or its file's name", f.notePath(f.last))
+	}
+	f.file = last.File
 	return JoinMark(last.Mark, last.Base), nil
+}
+
+// stem returns the name of file n, without its extension.
+func (f *Files) stem(n int) string { return fmt.Sprintf("part-%s-%08d", f.Job, n) }
+
+// isPart reports whether a name is that of file n, in any format.
+func (f *Files) isPart(name string, n int) bool {
+	extension, ok := strings.CutPrefix(name, f.stem(n))
+	return ok && (extension == "" || slices.Contains(slices.Collect(maps.Values(extensions)), extension))
 }
 
 // place moves a committed file to where readers see it.
@@ -112,7 +127,7 @@ func (f *Files) place(name string) error {
 // Commit writes a file.
 func (f *Files) Commit(_ context.Context, r *Results, mark []byte) error {
 	n := f.last + 1
-	name := fmt.Sprintf("part-%s-%08d%s", f.Job, n, extensions[f.Format])
+	name := f.stem(n) + extensions[f.Format]
 	content := bytes.NewBuffer(r.Text) // results are text or records
 	if err := encode(content, f.Format, true, r.Records...); err != nil {
 		return err

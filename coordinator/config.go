@@ -50,8 +50,8 @@ type Config struct {
 	// Leads is called with the term and the log's name when this coordinator becomes the leader, and
 	// with zeros when it stops leading. It must not block.
 	Leads func(term uint64, log gossip.LogName)
-	// Damaged is called when the log has a damaged object. The coordinator keeps running, because the
-	// object may be restored. It must not block.
+	// Damaged is called when a damaged object blocks the log. The coordinator keeps running, because
+	// the object may be restored. It must not block.
 	Damaged func(error)
 	// Members returns the members that gossip knows now. A hung leader, which can't take in
 	// Observe's news, finds its successor there.

@@ -183,6 +183,8 @@ func (o *owner) handleNews(n consensus.News) error {
 	case consensus.Resumed:
 		o.logger.Info("the store works again")
 		o.stall(nil)
+	case consensus.Skipped:
+		o.logger.Warn("a snapshot is damaged; reading the entries that it covers", "error", n.Err)
 	case consensus.Damaged:
 		o.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
 		o.stall(api.Errorf(api.Internal, "the coordinator's log is damaged: %v; run millrace store check, and restore a backup", n.Err))

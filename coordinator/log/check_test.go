@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/storetest"
 )
 
 // testLog is a log with two snapshots and later entries. Its methods damage it.
@@ -98,6 +99,12 @@ func TestCheck(t *testing.T) {
 		{"the newest snapshot is damaged", "checksum", true, func(l *testLog) { l.flip(l.snapshots[1]) }},
 		{"an entry before the newest snapshot is damaged", "checksum", true, func(l *testLog) { l.flip((l.last - 8).Object()) }},
 		{"both snapshots are damaged", "checksum", false, func(l *testLog) { l.flip(l.snapshots[0]); l.flip(l.snapshots[1]) }},
+		{"the newest snapshot is damaged, and its last entries are missing", "checksum", false, func(l *testLog) {
+			l.flip(l.snapshots[1])
+			for n := l.last - 8; n <= l.last; n++ {
+				l.Delete(l.t.Context(), n.Object())
+			}
+		}},
 		{"a snapshot has the wrong name", "it holds log/snapshot-", true, func(l *testLog) { l.replace(l.snapshots[0], l.data(l.snapshots[1])) }},
 		{"the folder has an unrelated object", "not a valid entry name", true, func(l *testLog) { l.replace("log/notes.txt", []byte("hello")) }},
 	} {
@@ -124,6 +131,9 @@ func (l *testLog) checkOpen(readable bool) {
 		if !slices.Equal(b.facts, l.facts) {
 			l.t.Errorf("the leader has facts %v, want %v", b.facts, l.facts)
 		}
+		if received[consensus.Damaged](b) {
+			l.t.Errorf("a readable log is reported as damaged: %v", b.news)
+		}
 		return
 	}
 	b.until(func() bool { return received[consensus.Damaged](b) })
@@ -138,6 +148,65 @@ func (l *testLog) checkOpen(readable bool) {
 			return
 		}
 	}
+}
+
+// A coordinator that has stopped at a damaged entry says when it can go on.
+func TestARepairedEntryResumesTheLog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newTestLog(t)
+		s := storetest.NewDamaged(l)
+		s.Flip(l.last.Object(), 50, storetest.Always)
+		b := openNode(t, s, "b")
+		b.Lead(0)
+		b.until(func() bool { return received[consensus.Damaged](b) })
+		s.Flip("", 0, 0)
+		b.until(func() bool { return b.leads && received[consensus.Resumed](b) })
+		b.wantFacts(t, l.facts...)
+	})
+}
+
+// The only usable snapshot is read once more, and is named if it stays damaged.
+func TestTheLastSnapshotIsDamaged(t *testing.T) {
+	for _, reads := range []int{1, storetest.Always} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newTestLog(t)
+			l.flip(l.snapshots[1])
+			s := storetest.NewDamaged(l)
+			s.Flip(l.snapshots[0], 50, reads)
+			b := openNode(t, s, "b")
+			b.Lead(0)
+			b.until(func() bool { return b.leads || received[consensus.Damaged](b) })
+			if last := fmt.Sprint(b.news[len(b.news)-1]); b.leads != (reads == 1) || !b.leads && !strings.Contains(last, l.snapshots[1]) {
+				t.Errorf("%d damaged reads: the news are %v", reads, b.news)
+			}
+		})
+	}
+}
+
+// A sweep must not count on a damaged snapshot.
+func TestASweepKeepsTheLastIntactSnapshot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newTestLog(t)
+		l.flip(l.snapshots[1])
+		b := openNode(t, l, "b")
+		b.lead()
+		b.Snapshot(func() []byte { return nil })
+		for _, fact := range []string{"1", "2"} { // the snapshot follows the first, and the sweep the second
+			b.commit(fact)
+			synctest.Wait()
+		}
+		l.data(l.snapshots[0])
+	})
+}
+
+func TestRenameWithADamagedSnapshot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newTestLog(t)
+		l.flip(l.snapshots[1])
+		if _, err := Rename(t.Context(), l); err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 // vanishing is a store in which a listed entry is missing for a number of reads.

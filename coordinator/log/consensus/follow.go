@@ -13,23 +13,32 @@ const (
 
 // reading is a machine's state while it follows the log.
 type reading struct {
-	window  int    // entries to read at once
-	whole   bool   // the log's end was confirmed since the last restart
-	missed  int    // how often the next entry was missing
-	load    Ref    // the snapshot that is being read
-	marks   []Ref  // this replica's checksums at the entries that may have snapshots
-	term    Number // the entry that began its own term; it leads after reading that
-	doubted Number // the entry that caused the last restart
-	corrupt []Ref  // damaged snapshots
-	named   string // the last object reported as damaged
+	window int    // entries to read at once
+	whole  bool   // the log's end was confirmed since the last restart
+	missed int    // how often the next entry was missing
+	load   Ref    // the snapshot that is being read
+	marks  []Ref  // this replica's checksums at the entries that may have snapshots
+	term   Number // the entry that began its own term; it leads after reading that
+	damage        // lasts across restarts
 }
 
-var errMissing = errors.New("it is missing, but later entries exist")
+// damage is what a machine knows about objects that it could not use.
+type damage struct {
+	doubted Number // the entry that caused the last restart
+	blocked Number // the entry at which Damaged was reported; 0 if there is none
+	suspect Ref    // the last snapshot that was read once more
+	corrupt []Ref  // snapshots that were damaged in both reads
+}
+
+var (
+	errMissing      = errors.New("it is missing, but later entries exist")
+	errLastSnapshot = errors.New("it is damaged, and the entries that it covers are gone")
+)
 
 // restart discards the replica, and looks for a snapshot.
 func (m *Machine) restart() {
 	m.phase = restarting
-	m.reading = reading{doubted: m.reading.doubted, corrupt: m.reading.corrupt, named: m.reading.named}
+	m.reading = reading{damage: m.reading.damage}
 }
 
 func (m *Machine) looked(a Looked) {
@@ -66,6 +75,14 @@ func (m *Machine) newest(snapshots []Ref) Ref {
 	return Ref{}
 }
 
+// lastSnapshot returns the newest listed snapshot, damaged or not. It is zero if there is none.
+func (a Looked) lastSnapshot() Ref {
+	if len(a.Snapshots) == 0 {
+		return Ref{}
+	}
+	return a.Snapshots[len(a.Snapshots)-1]
+}
+
 func (m *Machine) loaded(a Loaded) {
 	if a.Err != nil {
 		m.phase = restarting // it may have been deleted
@@ -77,13 +94,16 @@ func (m *Machine) loaded(a Loaded) {
 	if err == nil && s.Ref() != m.reading.load {
 		err = fmt.Errorf("it holds %s", s.Ref().Object())
 	}
-	if err != nil {
-		m.damaged(m.reading.load.Object(), err)
-		m.reading.corrupt = append(m.reading.corrupt, m.reading.load)
+	switch r := &m.reading; {
+	case err == nil:
+		m.restore(s)
+	case r.suspect != r.load: // it may have changed in transit
+		r.suspect = r.load
+	default:
+		m.emit(Skipped{fmt.Errorf("%s: %w", r.load.Object(), err)})
+		r.corrupt = append(r.corrupt, r.load)
 		m.phase = restarting
-		return
 	}
-	m.restore(s)
 }
 
 // restore continues from a snapshot.
@@ -91,6 +111,7 @@ func (m *Machine) restore(s *Snapshot) {
 	m.place = s.Place
 	m.phase, m.reading.window, m.reading.marks = following, 1, nil
 	m.keeping = keeping{last: s.Ref(), size: len(s.State)}
+	m.unblock()
 	m.emit(Restored{s.State})
 	if s.Number > 0 {
 		m.reading.marks = []Ref{s.Ref()}
@@ -137,6 +158,7 @@ func (m *Machine) follow(data []byte) error {
 		return err
 	}
 	m.pause = 0
+	m.unblock()
 	m.keeping.count(len(data))
 	switch {
 	case e.Kind == TermBegan && e.Number != m.reading.term:
@@ -169,16 +191,25 @@ func (m *Machine) doubt(err error) {
 		m.reading.doubted = n
 		return
 	}
-	m.damaged(n.Object(), err)
 	m.phase = confirming
+	m.block(n.Object(), err)
+}
+
+// block pauses before the next entry, which can't be reached because of an object. It reports that
+// once.
+func (m *Machine) block(object string, err error) {
+	if n := m.place.Number + 1; m.reading.blocked != n {
+		m.reading.blocked = n
+		m.emit(Damaged{fmt.Errorf("%s: %w", object, err)})
+	}
 	m.rest(err)
 }
 
-// damaged reports an object once.
-func (m *Machine) damaged(object string, err error) {
-	if m.reading.named != object {
-		m.reading.named = object
-		m.emit(Damaged{fmt.Errorf("%s: %w", object, err)})
+// unblock reports that the machine has passed the entry that blocked it.
+func (m *Machine) unblock() {
+	if r := &m.reading; r.blocked != 0 && m.place.Number >= r.blocked {
+		r.blocked = 0
+		m.emit(Resumed{})
 	}
 }
 
@@ -203,14 +234,16 @@ func (m *Machine) confirm(a Looked) {
 	n := m.place.Number + 1
 	m.phase = following
 	m.reading.whole = a.Next == 0
-	switch {
+	switch last := a.lastSnapshot(); {
 	case m.newest(a.Snapshots).Number >= n:
 		m.choose(a.Snapshots)
+	case last.Number >= n && a.Next != n:
+		m.reading.whole = false
+		m.block(last.Object(), errLastSnapshot)
 	case a.Next == 0:
 		m.stay()
 	case a.Next > n:
-		m.damaged(n.Object(), errMissing)
-		m.rest(errMissing)
+		m.block(n.Object(), errMissing)
 	default: // it was written meanwhile
 		m.rest(nil)
 	}

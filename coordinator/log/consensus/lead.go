@@ -194,11 +194,7 @@ func (m *Machine) giveUp() {
 // may have written it in the place of a deleted entry; a snapshot is then past it. If the replica
 // has diverged, the machine leads from the newest snapshot.
 func (m *Machine) verify(a Looked) {
-	own := m.writing.sent
-	newest := Ref{}
-	if n := len(a.Snapshots); n > 0 {
-		newest = a.Snapshots[n-1]
-	}
+	own, newest := m.writing.sent, a.lastSnapshot()
 	switch {
 	case newest.Number >= own.number:
 		m.giveUp()
@@ -207,7 +203,7 @@ func (m *Machine) verify(a Looked) {
 		m.giveUp()
 		m.phase = following
 	case newest == Ref{} || slices.Contains(m.reading.marks, newest):
-		m.keeping.last = newest
+		m.keeping.last = m.newest(a.Snapshots)
 		m.reading.term = own.number
 		m.read(Fetched{Entries: [][]byte{own.data}})
 	default:

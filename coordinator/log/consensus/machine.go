@@ -170,6 +170,7 @@ func (m *Machine) served() {
 	m.awaiting, m.err = false, nil
 	if m.stalled {
 		m.stalled = false
+		m.reading.blocked = 0 // Resumed ends a report of damage too, so report it again
 		m.emit(Resumed{})
 	}
 }

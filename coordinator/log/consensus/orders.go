@@ -94,8 +94,10 @@ type (
 	// Stalled means that the store has failed or been silent for StallsAfter. A leader sends no new
 	// grants.
 	Stalled struct{ Err error }
-	// Resumed means that the store works again.
+	// Resumed means that the store works again, after Stalled or Damaged.
 	Resumed struct{}
+	// Skipped names a damaged snapshot. The machine goes on with an older one, or with the entries.
+	Skipped struct{ Err error }
 	// Damaged names a damaged or missing object. The machine neither reads past it nor leads, until
 	// the object is repaired or a snapshot covers it.
 	Damaged struct{ Err error }

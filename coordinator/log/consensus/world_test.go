@@ -293,9 +293,9 @@ func (p *proc) handle(n News) {
 		p.leads, p.waiting = false, nil
 	case Durable:
 		p.w.checker.durable(p, n.Mark)
-	case Damaged:
+	case Damaged, Skipped:
 		if !p.w.damage {
-			p.w.checker.fail("p%d reports an intact object as damaged: %v", p.id, n.Err)
+			p.w.checker.fail("p%d reports an intact object as damaged: %v", p.id, n)
 		}
 		p.w.checker.seen.damaged++
 	}

@@ -103,8 +103,8 @@ func (c *coordinator) handleNews(n consensus.News) {
 		if _, stalled := n.(consensus.Stalled); c.leader != nil {
 			c.leader.dispatcher.Stalled = stalled
 		}
-	case consensus.Damaged:
-		c.w.checker.fail("%s reports a damaged log: %v", c.name, n.Err)
+	case consensus.Damaged, consensus.Skipped:
+		c.w.checker.fail("%s reports a damaged log: %v", c.name, n)
 	}
 }
 

@@ -6,6 +6,7 @@
 // submits jobs needs only this package and the messages in api/millracev1:
 //
 //	client, err := api.Dial("localhost:7400")
+//	spec.Sink = &pb.Sink{Format: pb.Format_FORMAT_CSV} // without this, a query's result is Arrow
 //	job, err := client.Submit(ctx, spec, "nightly-2026-01-31")
 //	for job, err := range client.Watch(ctx, job.Id) {
 //		…

@@ -22,8 +22,8 @@ const maxFileFaults = 100
 
 // ParseJob parses and checks a job file in YAML or JSON. It has the fields of JobSpec.
 // Enums are short lowercase words (csv, gzip, collect), durations look like "1m30s", and sizes
-// may look like "64MiB". Relative paths are left unchanged, so they are relative to the
-// working directory, as on the command line.
+// may look like "64MiB". Relative paths are left unchanged. A cluster needs absolute paths, so
+// before you submit the job, set Source.Folder or make its paths absolute.
 //
 // The error has the type Faults. Each fault has the given file name and a position.
 func ParseJob(data []byte, name string) (*pb.JobSpec, error) {

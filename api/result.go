@@ -37,6 +37,10 @@ type Result struct {
 // Result opens the result of a job that has no file sink, and waits for its header. The caller
 // must Close it. If the job fails, the result ends with an error of code Failed, possibly
 // after some data.
+//
+// The result has the job's Sink.Format, which [Result.Header] reports. By default, a program's
+// output is unchanged, and a query's records are an Arrow IPC stream. To get text from a query,
+// submit it with the format FORMAT_CSV or FORMAT_JSON.
 func (c *Client) Result(ctx context.Context, id string) (*Result, error) {
 	return c.ResultFrom(ctx, id, 0)
 }

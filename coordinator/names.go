@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log/consensus"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // jobNames converts between job numbers and the IDs that users see. The prefix comes from the log's
@@ -21,6 +22,16 @@ func namesOf(log consensus.Name) jobNames {
 
 func (n jobNames) name(id plan.JobID) string {
 	return n.prefix + strconv.FormatUint(uint64(id), 10)
+}
+
+// JobOfObject returns the ID of the job that an object in the store belongs to, or "" if it belongs
+// to no job. log is the name of the store's log.
+func JobOfObject(log consensus.Name, object string) string {
+	number := output.JobOf(object)
+	if number == 0 {
+		return ""
+	}
+	return namesOf(log).name(plan.JobID(number))
 }
 
 // jobIDPattern matches the job IDs of every log.

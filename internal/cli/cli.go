@@ -278,12 +278,18 @@ Exit statuses:
 	return root
 }
 
+// flagsOfOtherTools maps a flag that people type from habit to the flag that does the same here.
+var flagsOfOtherTools = map[string]string{"j": "slots", "jobs": "slots", "o": "json", "output": "json", "server": "join"}
+
 // suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" for
 // other errors, and if cmd has no flag with a similar name.
 func suggestFlag(cmd *cobra.Command, err error) string {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
 		return ""
+	}
+	if ours := flagsOfOtherTools[unknown.GetSpecifiedName()]; ours != "" && cmd.Flags().Lookup(ours) != nil {
+		return ": did you mean --" + ours + "?"
 	}
 	var names []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) { names = append(names, "--"+f.Name) })

@@ -12,7 +12,7 @@ import (
 
 func (a *app) cancelCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "cancel [ID…]", Short: "Cancel jobs",
+		Use: "cancel [ID…]", Short: "Cancel jobs", SuggestFor: []string{"kill", "stop"},
 		Long: `End jobs before they are done. Running batches are stopped, and no output is
 committed. Name the jobs, or select them with --user or --live.`,
 		Example: "  millrace cancel k3x9a-7 --reason 'wrong input'\n  millrace cancel --user anna",

@@ -110,6 +110,9 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 	if err != nil {
 		return failed(err)
 	}
+	if a.json {
+		return a.printJSON(map[string]string{"server": server, "name": token.Name()})
+	}
 	return a.print("Logged in at %s as %s\n", server, token.Name())
 }
 

@@ -159,7 +159,11 @@ func newStoreJSON(r log.Report, runs int) storeJSON {
 
 func (a *app) printStoreReport(r log.Report, runs int) error {
 	for _, f := range r.Findings {
-		if err := a.print("%s\n", view.Plain(f.String())); err != nil {
+		line := view.Plain(f.String())
+		if job := coordinator.JobOfObject(r.Log, f.Object); job != "" {
+			line += " (job " + job + ")"
+		}
+		if err := a.print("%s\n", line); err != nil {
 			return err
 		}
 	}
@@ -201,6 +205,9 @@ func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) er
 	name, err := log.Rename(ctx, s)
 	if err != nil {
 		return failed(err)
+	}
+	if a.json {
+		return a.printJSON(map[string]string{"log": name.String()})
 	}
 	return a.print("the log is %s now: start the coordinators with this store, and see millrace list for the new job IDs\n", name)
 }

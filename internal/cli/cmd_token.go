@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -135,15 +136,20 @@ func (o *tokenOptions) gossipKeys() ([]byte, error) {
 // readToken returns the token that arg gives. arg is either the token itself, or the name of a file
 // that holds it. Using a file hides the token from ps.
 func readToken(arg string) (string, error) {
-	if arg == "" || strings.HasPrefix(arg, identity.TokenPrefix) {
-		return arg, nil
+	if token := strings.TrimSpace(arg); arg == "" || strings.HasPrefix(token, identity.TokenPrefix) {
+		return token, nil
 	}
-	text, err := os.ReadFile(arg)
+	file, err := os.Open(arg)
+	if err != nil { // the error leaves out the argument, which may be a secret token with a typo
+		return "", usage("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, errors.Unwrap(err))
+	}
+	defer file.Close()
+	text, err := io.ReadAll(io.LimitReader(file, maxTokenFile+1))
 	if err != nil {
-		return "", usage("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, err)
+		return "", usage("read the token: %w", err)
 	}
 	if len(text) > maxTokenFile {
-		return "", usage("%s has %d bytes, which is too large for a token", arg, len(text))
+		return "", usage("%s is too large for a token", arg)
 	}
 	return strings.TrimSpace(string(text)), nil
 }

@@ -104,3 +104,15 @@ func TestInvalidTokens(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 }
+
+func TestMistypedTokenIsNotPrinted(t *testing.T) {
+	if _, err := readToken("r1-secret"); err == nil || strings.Contains(err.Error(), "secret") {
+		t.Errorf("got %v, want an error without the token", err)
+	}
+	if token, err := readToken(" mr1-secret\n"); token != "mr1-secret" || err != nil {
+		t.Errorf("got %q, %v; want the token without its spaces", token, err)
+	}
+	if _, err := readToken("/dev/zero"); err == nil {
+		t.Error("an endless file was accepted")
+	}
+}

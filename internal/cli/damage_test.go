@@ -55,6 +55,16 @@ func fillStore(w *world, store string) []storedKind {
 	}
 	w.want(run(w, store), 1, "", "exited with status 1")
 	w.write("mended", "")
+	runs, _ := fs.Glob(os.DirFS(store), "runs/*/log")
+	stream := func(w *world, store string) outcome {
+		const totals = "SELECT line, count(*) AS n FROM input GROUP BY line"
+		return w.run("", "run", "-q", "--store", store, "--until", "now", "--output-format", "csv", "--sql", totals, "growing.txt")
+	}
+	w.write("growing.txt", numbers(10_000))
+	if got := stream(w, store); got.status != 0 || len(runs) != 1 {
+		w.Fatalf("the stream: %s; the runs before it: %v", got.stderr, runs)
+	}
+	w.write("growing.txt", numbers(10_000)+numbers(1)) // the next run adds to a total in the checkpoint
 
 	ask := func(args ...string) func(*world, string) outcome {
 		return func(w *world, store string) outcome { return w.cluster("--store", store).ask(args...) }
@@ -83,7 +93,8 @@ func fillStore(w *world, store string) []storedKind {
 		{"file list", `jobs/\d+/files/` + fence, "jobs/6/files/*", retry(listed)},
 		{"overflow", `jobs/\d+/(stage-\d+/)?overflow-[0-9a-f]+`, "jobs/7/overflow-*", retry(large)},
 		{"record of a run", `runs/[^/]+`, "runs/*.*", run},
-		{"log entry of a run", `log/[0-9a-f]+`, "runs/*/log/0*", run},
+		{"log entry of a run", `log/[0-9a-f]+`, runs[0] + "/0*", run},
+		{"checkpoint", `jobs/\d+/stage-\d+/` + fence, "runs/*/jobs/*/stage-*/*", stream},
 	}
 }
 
@@ -157,8 +168,8 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 					refused = refused || got.status != 0
 				})
 			}
-			if redundant := kind.name == "probe" || kind.name == "snapshot"; !refused && !redundant {
-				t.Errorf("no command has read %s", object)
+			if redundant := kind.name == "probe" || kind.name == "snapshot"; refused == redundant {
+				t.Errorf("a command was refused because of %s: %v, want %v", object, refused, !redundant)
 			}
 		})
 	}

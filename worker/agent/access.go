@@ -26,7 +26,7 @@ import (
 type access struct {
 	direct  atomic.Pointer[store.Store] // nil while calls go through the coordinator
 	remote  *remote.Client
-	distant atomic.Bool // the coordinator is on another machine
+	distant atomic.Bool // the coordinator is on another machine, or its store is a bucket
 
 	// The agent's mutex guards these.
 	conn       Conn                   // for remote; separate from the session's, so that renewals never wait
@@ -52,7 +52,7 @@ func (a *Agent) connectStore(coordinator string, distant bool, r *pb.Attached) {
 	}
 	s := a.access
 	s.remote.Use(conn)
-	s.distant.Store(distant)
+	s.distant.Store(distant || strings.Contains(r.GetStore(), "://"))
 	if s.conn != nil {
 		s.conn.Close() // calls in progress fail and are retried
 	}

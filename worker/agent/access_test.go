@@ -159,24 +159,29 @@ func (addressed) LocalAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP("192
 
 func (a addressed) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(a.to)} }
 
-func TestOutputsAreCompressedOnlyForAnotherMachine(t *testing.T) {
-	for coordinator, want := range map[string]bool{"127.0.0.1": false, "192.0.2.1": false, "192.0.2.2": true} {
+func TestOutputsAreCompressedOnlyForANetwork(t *testing.T) {
+	type route struct{ coordinator, store string }
+	for through, want := range map[route]bool{
+		{"127.0.0.1", ""}: false, {"192.0.2.1", ""}: false, {"192.0.2.2", ""}: true, {"127.0.0.1", "s3://bucket"}: true,
+	} {
 		b := newBoss(t)
 		_, h := start(t, func(config *agent.Config) {
 			config.Dial = func(string) (agent.Conn, error) {
 				return grpc.NewClient("passthrough:///boss", grpc.WithTransportCredentials(insecure.NewCredentials()),
 					grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 						conn, err := b.listener.DialContext(ctx)
-						return addressed{conn, coordinator}, err
+						return addressed{conn, through.coordinator}, err
 					}))
 			}
 		})
 		hear(t, b, attach)
-		b.says <- answer()
+		attached := answer()
+		attached.Attached.Store, attached.Attached.StorePrivate = through.store, true
+		b.says <- attached
 		b.says <- work(1, "head", "-c", "500000", "/dev/zero")
 		o := hear(t, b, outcome).GetOutput()
 		if compressed := o.GetObjectBytes() < o.GetBytes(); compressed != want || o.GetBytes() < 500_000 {
-			t.Errorf("through %s, the output is %v", coordinator, o)
+			t.Errorf("through %v, the output is %v", through, o)
 		}
 		h.stop()
 	}

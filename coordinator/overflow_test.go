@@ -17,7 +17,7 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/overflow"
-	"github.com/millrace/millrace/internal/store/storetest"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // completeContext returns a lease's context with the fields from the store. The message must be small.

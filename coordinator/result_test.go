@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
-	"github.com/millrace/millrace/internal/store/storetest"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // result is the data and the error of one read.

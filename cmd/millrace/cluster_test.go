@@ -20,8 +20,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/store/storetest"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // cluster is a coordinator and its workers, each a separate process on loopback.

@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/store/storetest"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // These tests kill, suspend and restart coordinators while a job runs. They check that the result is

@@ -14,7 +14,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/storetest"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // testLog is a log with two snapshots and later entries. Its methods damage it.

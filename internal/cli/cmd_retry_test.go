@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/store/storetest"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // picky is a program that fails on the lines that the file "broken" in its folder lists.

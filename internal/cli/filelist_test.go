@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/store/storetest"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // manyFiles is too many files for an inline plan.

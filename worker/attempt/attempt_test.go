@@ -26,7 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/storetest"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // attemptFunc is a step that sees its attempt.

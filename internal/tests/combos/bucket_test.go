@@ -14,8 +14,8 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/store/storetest"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // startBucket starts an S3 server, and returns a bucket's URL. It counts the reads that start inside an object.

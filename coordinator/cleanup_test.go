@@ -29,6 +29,17 @@ func (s *lockedObjects) Delete(ctx context.Context, name string) error {
 	return errors.Join(ctx.Err(), s.Store.Delete(ctx, name))
 }
 
+func TestADeletionGoesOnAfterALockedObject(t *testing.T) {
+	s := &lockedObjects{Store: store.NewMemory()}
+	if err := s.Create(t.Context(), "other", strings.NewReader("")); err != nil {
+		t.Fatal(err)
+	}
+	err := deletion{objects: []string{"locked", "other"}}.carryOut(t.Context(), s)
+	if _, read := store.ReadAll(t.Context(), s, "other", 0, -1); err == nil || !errors.Is(read, store.ErrMissing) {
+		t.Errorf("the deletion returned %v, and reading the other object %v; want an error, and that object gone", err, read)
+	}
+}
+
 func TestFailingDeletionsBlockNothingAndEnd(t *testing.T) {
 	s := &lockedObjects{Store: store.NewMemory()}
 	inWorld(t, Config{Store: s}, func(w *world) {

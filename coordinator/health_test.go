@@ -132,6 +132,26 @@ func TestAHungLeaderWithoutAStandbyRecovers(t *testing.T) {
 	})
 }
 
+// A leader that continues after a hang may be deposed, so it must not even give a stale answer yet.
+func TestAWokenLeaderServesOnlyAfterALogEntry(t *testing.T) {
+	s := &gated{Store: store.NewMemory()}
+	inWorld(t, lasting(s, one), func(w *world) {
+		id := w.submit("").GetId()
+		wake := w.hang()
+		defer wake()
+		advance(time.Minute)
+		s.closed.Store(true)
+		wake()
+		synctest.Wait()
+		_, err := w.client.AllowStale().Get(w.ctx, id)
+		w.wantError("a call before the entry", err, api.Unavailable)
+		s.closed.Store(false)
+		advance(time.Minute)
+		_, err = w.client.Get(w.ctx, id)
+		w.must(err)
+	})
+}
+
 // Neither an idle leader nor one with a long queue of slow calls is replaced. A standby stays
 // healthy while it is busy, as in a long restore.
 func TestSlowCoordinatorsStayHealthy(t *testing.T) {

@@ -162,6 +162,31 @@ func TestAResumedReaderLearnsOfARestart(t *testing.T) {
 	})
 }
 
+// The first read was sent in full, and its client has to read again.
+func TestAReadOnceResultStaysForItsResumedReader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := &network{}
+		w := newWorld(t, net, Config{})
+		defer w.close()
+		f, client := w.attachWithCredit(), w.dialNarrow(net)
+		defer client.Close()
+		job, err := w.client.Submit(w.ctx, spec(), "", api.ReadOnce())
+		w.must(err)
+		f.runLargeBatches()
+		w.read(job.GetId())
+		w.must(slowReads["result"](w.ctx, client, job.GetId(), func() { advance(2 * resumeWithin) }))
+	})
+}
+
+// runLargeBatches plans a job, and finishes each of its batches with a large output.
+func (f *fakeWorker) runLargeBatches() {
+	f.plan(planOf(largeBatches))
+	for _, lease := range f.grants(largeBatches) {
+		f.report(f.stored(lease, largeOutput))
+		f.ack()
+	}
+}
+
 // The reader has waited for the result since before the job started again with wider types.
 func TestAReaderKeepsAJobThatRestarted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -177,11 +202,7 @@ func TestAReaderKeepsAJobThatRestarted(t *testing.T) {
 		synctest.Wait()
 		f.plan(typedPlan("BIGINT"))
 		f.requestWidening(f.grants(2)[1], zipAsText)
-		f.plan(planOf(largeBatches))
-		for _, lease := range f.grants(largeBatches) {
-			f.report(f.stored(lease, largeOutput))
-			f.ack()
-		}
+		f.runLargeBatches()
 		w.must(<-read)
 	})
 }

@@ -40,7 +40,7 @@ func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
 		return err
 	}
 	jobs, workers := c.Jobs, c.Workers.GetWorkers()
-	if height > 0 { // the two tables share the lines equally, unless one needs less than its half
+	if height > 0 { // each table gets half of the lines, plus any that the other table doesn't need
 		const otherLines = 7 // the summary line, table headers, empty lines and the cursor's line
 		room := max(height-otherLines, 2)
 		forJobs := max(room/2, room-len(workers))
@@ -71,8 +71,8 @@ func (c Cluster) LoadLine() string {
 		Count(int64(c.Workers.GetWantedWorkers()), "worker", "workers"))
 }
 
-// Coordinator is the state that the coordinator at Address has reported, or the error if the request
-// failed.
+// Coordinator holds one coordinator's answer to a DescribeCoordinator request: its state, or the
+// request's error.
 type Coordinator struct {
 	Address string
 	State   *pb.DescribeCoordinatorResponse // nil if there is an error
@@ -87,7 +87,8 @@ func (c Coordinator) MarshalJSON() ([]byte, error) {
 	return json.Marshal(map[string]any{"address": c.Address, "state": Message{c.State}})
 }
 
-// CoordinatorTable lists coordinators.
+// CoordinatorTable returns a table with each coordinator's address, role (leader or standby), term and
+// version.
 func CoordinatorTable(coordinators []Coordinator) *Table {
 	t := &Table{Columns: []Column{{Title: "ADDRESS"}, {Title: "STATE"}, {Title: "TERM", Right: true}, {Title: "VERSION"}, {Title: "WHY"}}}
 	for _, c := range coordinators {

@@ -30,8 +30,8 @@ func WriteFailure(to io.Writer, what string, f *pb.Failure, reword func(string) 
 	}
 }
 
-// WriteSetAside writes how many bad records a job has set aside, and lists the first few. The text in
-// more tells the user where to find the rest.
+// WriteSetAside writes how many bad records a job has skipped under --max-bad, and lists the first few.
+// The parameter more is a hint that tells the user how to see all of these records.
 func WriteSetAside(to io.Writer, stats *pb.JobStats, more string) {
 	bad := stats.GetCounters().GetRecordsSkipped()
 	if bad == 0 {

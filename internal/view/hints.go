@@ -22,8 +22,8 @@ var (
 	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
 )
 
-// CommandHint describes a likely mistake in one of the job's command lines. It returns "" if it finds
-// none.
+// CommandHint describes a likely mistake in the command of one of the job's stages, such as a pipe
+// without --shell. It returns "" if it finds no mistake.
 func CommandHint(spec *pb.JobSpec) string {
 	for _, stage := range api.Stages(spec) {
 		line := stage.GetCommand()
@@ -87,9 +87,9 @@ func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
 	return input + " was read as lines of text: set its format with --format csv or --format json"
 }
 
-// RetryHint returns a hint with the command that continues a failed job on a cluster, or "" if a retry
-// wouldn't help. If the user asked for a single output file, file is its path. The hint then adds a
-// second command that saves the result, because `millrace retry` doesn't know that path.
+// RetryHint returns a hint with the `millrace retry` command for a failed job, or "" if a retry wouldn't
+// help. The parameter file is the path of the user's single output file, or "". `millrace retry` doesn't
+// know this path, so the hint adds a `millrace result` command that writes the file.
 func RetryHint(job *pb.Job, file string) string {
 	// After a fatal error, such as a mistake in a query, the job must be changed, so a retry wouldn't
 	// help.

@@ -26,7 +26,8 @@ func JobState(job *pb.Job) string {
 	return api.ShortName(job.GetState())
 }
 
-// JobTable lists jobs.
+// JobTable returns a table with one row for each job. Submission times are shown relative to now, such
+// as "3h ago".
 func JobTable(jobs []*pb.Job, now time.Time) *Table {
 	t := &Table{Columns: []Column{
 		{Title: "ID"}, {Title: "NAME", Optional: 2}, {Title: "USER", Optional: 6}, {Title: "STATE"}, {Title: "DONE", Right: true},
@@ -53,7 +54,7 @@ func percent(stats *pb.JobStats) string {
 	return fmt.Sprintf("%d%%", 100*stats.GetPositionsDone()/stats.GetPositionsTotal())
 }
 
-// ago formats the time from at to now in the largest unit that fits, such as "3h ago".
+// ago formats the duration now.Sub(at) in the largest unit that fits, such as "3h ago".
 func ago(at, now time.Time) string {
 	d := max(now.Sub(at), 0)
 	switch {
@@ -67,8 +68,8 @@ func ago(at, now time.Time) string {
 	return fmt.Sprintf("%dd ago", d/(24*time.Hour))
 }
 
-// Job describes a job in labelled lines, such as its name, state and progress. waiting lists the reasons
-// why the job waits.
+// Job describes a job in labelled lines, such as its name, state and progress. The parameter waiting
+// lists the reasons why the job waits.
 func Job(job *pb.Job, waiting []string) string {
 	stats := job.GetStats()
 	counters := stats.GetCounters()
@@ -114,7 +115,7 @@ func Job(job *pb.Job, waiting []string) string {
 	return b.String()
 }
 
-// labelled writes a label and a text on one line, or nothing if the text is empty.
+// labelled writes one line: name as a label, followed by text. It writes nothing if text is empty.
 func labelled(to io.Writer, name, text string) {
 	if text != "" {
 		fmt.Fprintf(to, "%-10s%s\n", name, Plain(text))
@@ -179,7 +180,8 @@ func slotTimes(t *pb.SlotTime) (uses []string) {
 	return uses
 }
 
-// WriteLogEntry writes a program's standard error. Each line starts with the worker and the batch.
+// WriteLogEntry writes the text that a job's program printed to standard error. Each line starts with
+// the worker's name and the batch's number.
 func WriteLogEntry(to io.Writer, e *pb.LogEntry) error {
 	for line := range strings.Lines(e.GetText()) {
 		if _, err := fmt.Fprintf(to, "%s batch %d: %s\n", Plain(e.GetWorker()), e.GetBatch(), PlainLines(strings.TrimSuffix(line, "\n"))); err != nil {

@@ -32,7 +32,7 @@ func WriteJSON(to io.Writer, v any) error { return writeJSON(to, v, "  ") }
 func WriteJSONLine(to io.Writer, v any) error { return writeJSON(to, v, "") }
 
 // writeJSON writes v as JSON with the given indent. Even protobuf messages go through encoding/json,
-// which normalizes their whitespace; protojson alone varies it from build to build.
+// because the whitespace in protojson's output varies from build to build.
 func writeJSON(to io.Writer, v any, indent string) error {
 	if m, ok := v.(proto.Message); ok {
 		v = Message{m}

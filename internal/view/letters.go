@@ -28,8 +28,8 @@ type letterGroup struct {
 	message string
 }
 
-// Add counts a dead letter in the group for its error. Call it for each of the job's dead letters, in
-// order.
+// Add counts a dead letter in the group of letters with similar errors. Call Add for each of the job's
+// dead letters, in order.
 func (l *LetterGroups) Add(letter *pb.DeadLetter) {
 	l.letters++
 	fingerprint := api.Fingerprint(letter.GetFailure())
@@ -60,7 +60,8 @@ func (l *LetterGroups) Table() *Table {
 	return t
 }
 
-// offsetText formats the offset of a record in its file, or returns "" if it is unknown.
+// offsetText formats the offset of a record in its file. It returns "" for a negative offset, which
+// means unknown.
 func offsetText(offset int64) string {
 	if offset < 0 {
 		return ""

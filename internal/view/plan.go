@@ -12,8 +12,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Plan describes a job's execution plan. If the job has not ended, it also says how batches are sized
-// and why the job waits.
+// Plan returns a job's execution plan as text. If the job has not ended, the text also says how batches
+// are sized and why the job waits.
 func Plan(explained *pb.ExplainJobResponse, job *pb.Job) string {
 	var b strings.Builder
 	if explained.GetPlan() != nil {
@@ -41,8 +41,8 @@ func writeSentences(to io.Writer, heading string, sentences []string) {
 	}
 }
 
-// extraNotes returns a job's notes without duplicates. It omits the notes that the plan already shows as
-// a stage's reason.
+// extraNotes returns a job's notes without duplicates. It also omits each note that equals a stage's
+// Reason, because the printed plan already shows that text.
 func extraNotes(notes []string, plan *pb.Plan) []string {
 	var extra []string
 	for _, note := range notes {
@@ -74,8 +74,8 @@ func writePlan(to io.Writer, explained *pb.ExplainJobResponse) {
 	writeColumns(to, plan.GetResultColumns())
 }
 
-// writeSource describes the job's main input, if any stage reads it. fragments is the total number of
-// the plan's input files. The plan lists the files of the main input first, and then those of tables.
+// writeSource describes the job's main input, unless the stages read only other tables. The parameter
+// fragments is the number of all input files in the plan, including those of tables.
 func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 	read := len(plan.GetStages()) == 0
 	if len(plan.GetScans()) > 0 {
@@ -100,8 +100,8 @@ func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 	writeColumns(to, plan.GetColumns())
 }
 
-// streamLine describes a stream's input: its format and the names of the inputs in shown. inputs is the
-// total number of inputs, which may exceed len(shown).
+// streamLine describes a stream's input by its format and names. The slice shown holds the inputs to
+// name. The parameter inputs is the total number of inputs, which may exceed len(shown).
 func streamLine(plan *pb.Plan, shown []*pb.Fragment, inputs int64) string {
 	line, before := api.ShortName(plan.GetFormat()), " from "
 	for _, input := range shown {
@@ -132,8 +132,8 @@ func writeColumns(to io.Writer, columns []*pb.Column) {
 	fmt.Fprintf(to, "  columns: %s\n", strings.Join(names, ", "))
 }
 
-// writeChainInput finishes a stage's heading line by saying what the stage reads, and adds the planner's
-// reason for the stage. It is used for linear plans (see isChain).
+// writeChainInput writes what a stage reads, after the heading "stage N:". It adds a line with the
+// planner's reason for the stage, if there is one. It is used for linear plans (see isChain).
 func writeChainInput(to io.Writer, stage *pb.StagePlan) {
 	input := "reads the source, " + cutLine(stage.GetCut())
 	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
@@ -145,8 +145,8 @@ func writeChainInput(to io.Writer, stage *pb.StagePlan) {
 	}
 }
 
-// writeReads finishes a stage's heading line by saying where each table in the stage's queries comes
-// from, such as "batch is from stage 2". It is used for plans that are drawn as a tree.
+// writeReads writes where each table in a stage's queries comes from, after the heading "stage N:". An
+// example is "users is from stage 2". It is used for plans that are not linear (see isChain).
 func writeReads(to io.Writer, stage *pb.StagePlan) {
 	var names []string
 	if table := stage.GetScan().GetTable(); table != nil {

@@ -18,7 +18,8 @@ func isChain(plan *pb.Plan) bool {
 	})
 }
 
-// wholeTables returns the stage's tables that come from files. Every batch reads these tables in full.
+// wholeTables returns the tables that every batch of the stage reads in full from files. It omits tables
+// that come from earlier stages.
 func wholeTables(stage *pb.StagePlan) (tables []*pb.Table) {
 	for _, step := range stage.GetSteps() {
 		for _, t := range step.GetSql().GetTables() {
@@ -63,8 +64,8 @@ func writeTree(to io.Writer, plan *pb.Plan) {
 	}
 }
 
-// draw writes stage number n and, recursively, its inputs. The stage's first line starts with lead, and
-// the lines below it start with indent.
+// draw writes stage number n and, recursively, its inputs. The parameter lead is the prefix of the
+// stage's first line, and indent is the prefix of all later lines.
 func (t tree) draw(n int, lead, indent string) {
 	if t.drawn[n] || n > len(t.plan.GetStages()) {
 		fmt.Fprintf(t.to, "%sstage %d (see above)\n", lead, n)
@@ -131,9 +132,9 @@ func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
 	return branches
 }
 
-// producer returns the number of the stage to draw as an input of stage reader, which reads stage from.
-// That is normally from itself. If from computes the state of a loop that ends before reader, it is the
-// stage that repeats the loop.
+// producer returns the number of the stage to draw as an input. Both parameters are stage numbers:
+// `reader` reads the output of `from`. The result is normally `from`. But if `from` computes the state
+// of a loop that ends before `reader`, the result is the loop's last stage.
 func (t tree) producer(from, reader int) int {
 	for i, stage := range t.plan.GetStages()[:reader-1] {
 		if step := repeatOf(stage); step != nil && int(step.GetAfter()) == from {
@@ -152,8 +153,8 @@ func repeatOf(stage *pb.StagePlan) *pb.RepeatStep {
 	return nil
 }
 
-// scanLine describes the files that a stage reads. The coordinator sends only the first files of a plan,
-// so the size of a table may be incomplete or missing.
+// scanLine describes the files that a stage reads. The coordinator truncates a plan's list of files, so
+// the description may give only a lower bound for a table's size, or no size.
 func (t tree) scanLine(scan *pb.Scan) string {
 	table := scan.GetTable()
 	if table == nil {
@@ -174,8 +175,8 @@ func sourceName(plan *pb.Plan) string {
 	return "table " + Plain(plan.GetTable().GetName()) + " (the source)"
 }
 
-// filesLine describes a set of files by their number, size and format. files is their number, and shown
-// may list only the first of them. The size is then given as "at least".
+// filesLine describes a set of files by their number, size and format. The parameter files is the total
+// number of files. If the slice shown holds only some of the files, their size is given as "at least".
 func filesLine(plan *pb.Plan, shown []*pb.Fragment, files int64) string {
 	line := Count(files, "file", "files") + ", "
 	var bytes int64
@@ -194,8 +195,8 @@ func filesLine(plan *pb.Plan, shown []*pb.Fragment, files int64) string {
 	return line
 }
 
-// exchangeName names the way in which an earlier stage's records are distributed to the batches of
-// stage, such as "hash exchange" or "broadcast".
+// exchangeName returns a label, such as "hash exchange" or "broadcast", for how the given stage's
+// batches receive the records of an earlier stage.
 func exchangeName(read *pb.Read, stage *pb.StagePlan) string {
 	key := ""
 	if read.GetKey() != "" {

@@ -35,8 +35,8 @@ func timeCell(d *durationpb.Duration) string {
 	return Duration(max(d.AsDuration(), time.Millisecond))
 }
 
-// readsCell describes a batch's input: its first file, the range that it reads there, and the number of
-// further files.
+// readsCell describes a batch's input: the first file, the range read from that file, and the number of
+// other files. An example is "a.csv:0-4096 and 2 more".
 func readsCell(b *pb.RunningBatch) string {
 	p := b.GetPlace()
 	if p == nil {

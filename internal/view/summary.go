@@ -10,8 +10,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Summary returns the lines to print after a job has ended. They give the job's important notes, the
-// location of its result, its wall time, the size of its input and the number of retries.
+// Summary returns the lines to print after a job has ended. They give the job's notes about restarts,
+// skipped input and united columns, and then the result's location, the wall time, the input size and
+// the number of retries.
 func Summary(summary *pb.Summary) string {
 	var b strings.Builder
 	job, stats := summary.GetJob(), summary.GetJob().GetStats()
@@ -64,6 +65,6 @@ func WaitingLine(waiting *pb.Waiting) string {
 // durations matches durations such as 59m26.9s.
 var durations = regexp.MustCompile(`\b([\d.]+(h|m|s|ms|µs|ns))+\b`)
 
-// WithoutDurations removes the durations from a text, so that two reasons for waiting compare equal
-// if only time has passed.
+// WithoutDurations removes durations such as 59m26.9s from a text. Callers use it to compare two status
+// messages that may differ only in elapsed time.
 func WithoutDurations(text string) string { return durations.ReplaceAllString(text, "") }

@@ -29,8 +29,8 @@ func (t *Table) Add(cells ...string) { t.Rows = append(t.Rows, cells) }
 const (
 	// MinWidth is the smallest width to which text is shortened, in characters.
 	MinWidth = 8
-	// maxReserved is the most width that fit counts for a text column when it decides which optional
-	// columns to show. So a long text is shortened before other columns are omitted.
+	// maxReserved is the maximum width, in characters, that Table.fit reserves for a text column while
+	// choosing the optional columns. Longer text is shortened to make room for those columns.
 	maxReserved = 24
 	// gap separates two columns.
 	gap = "  "
@@ -59,7 +59,8 @@ func (t *Table) Shown() []int {
 	return shown
 }
 
-// fit returns the indexes of the columns to show, and the width of every column.
+// fit lays the table out for lines of at most width characters; 0 means no limit. It returns the indexes
+// of the columns to show, and the width of every column.
 func (t *Table) fit(width int) (shown []int, widths []int) {
 	widths = make([]int, len(t.Columns))
 	var wanted []int // the indexes of all columns, except empty optional ones

@@ -13,7 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// WorkerTable lists workers.
+// WorkerTable returns a table with one row for each worker.
 func WorkerTable(workers []*pb.Worker) *Table {
 	t := &Table{Columns: []Column{
 		{Title: "NAME"}, {Title: "STATE"}, {Title: "SESSION", Optional: 2}, {Title: "GOSSIP", Optional: 2},
@@ -30,8 +30,8 @@ func WorkerTable(workers []*pb.Worker) *Table {
 	return t
 }
 
-// opinion formats a worker's health, as judged by the worker's connection to the coordinator or by the
-// gossip protocol. It returns "none" if the health is unknown.
+// opinion formats a worker's SessionOpinion or GossipOpinion: the worker's health according to its
+// connection to the coordinator, or according to the gossip protocol. It returns "none" if o is unset.
 func opinion(o protoreflect.Enum) string { return cmp.Or(api.ShortName(o), "none") }
 
 func number(n uint32) string { return strconv.FormatUint(uint64(n), 10) }

@@ -38,8 +38,8 @@ type jobFlag struct {
 // shorthands are the one-letter names of job flags.
 var shorthands = map[string]string{"format": "f", "output": "o"}
 
-// flag adds a command-line flag to f. The flag's value is converted by parse, and stored in the JobSpec
-// field at path. The help shows kind as the placeholder for the value.
+// flag adds a command-line flag to f. The flag calls parse to convert its value, and sets the JobSpec
+// field at path to the result. The parameter kind is the value's placeholder in --help, such as "size".
 func flag[T any](f *Flags, name, path, kind, usage string, parse func(string) (T, error)) *jobFlag {
 	added := &jobFlag{name: name, field: path, apply: func(spec *pb.JobSpec, v any) { setField(spec.ProtoReflect(), path, v) }}
 	f.all = append(f.all, added)
@@ -50,8 +50,8 @@ func flag[T any](f *Flags, name, path, kind, usage string, parse func(string) (T
 	return added
 }
 
-// inStages makes the flag set its field in each stage that pick returns. The flag's path must
-// start with stages[].
+// inStages makes the flag set a field of stages. The flag calls pick to choose those stages. flag.field
+// must start with "stages[].".
 func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
 	flag.apply = func(spec *pb.JobSpec, v any) {
 		for _, stage := range pick(spec) {
@@ -60,7 +60,7 @@ func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
 	}
 }
 
-// setField sets the field of m at a dotted path, such as source.format, and creates missing parent
+// setField stores v in the field of m at a dotted path, such as source.format. It creates missing parent
 // messages. For a map field, it adds the entries of v. For a list field, it replaces the whole list.
 func setField(m protoreflect.Message, path string, v any) {
 	name, rest, nested := strings.Cut(path, ".")
@@ -157,7 +157,8 @@ func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
 	return added
 }
 
-// pairs adds a flag that is given as NAME=VALUE, any number of times.
+// pairs adds a repeatable flag for a map field. Each use of the flag, such as --env NAME=VALUE, adds one
+// entry.
 func (f *Flags) pairs(name, path, usage string) *jobFlag {
 	all := map[string]string{}
 	return flag(f, name, path, "NAME=VALUE", usage, func(s string) (map[string]string, error) {
@@ -186,7 +187,8 @@ func parseStatuses(s string) ([]any, error) {
 	return all, nil
 }
 
-// list adds a flag that may be given any number of times.
+// list adds a repeatable flag for a list field. Each use of the flag, such as --csv-null NA, adds one
+// element.
 func (f *Flags) list(name, path, kind, usage string) {
 	var all []any
 	flag(f, name, path, kind, usage, func(s string) ([]any, error) {
@@ -217,7 +219,8 @@ func parseByte(s string) (string, error) {
 	return "", fmt.Errorf(`%q is not one byte (\t is a tab)`, s)
 }
 
-// parseDelimiter parses a CSV delimiter.
+// parseDelimiter parses the value of --csv-delimiter: the word "whitespace", or text that may contain
+// escapes such as \t.
 func parseDelimiter(s string) (string, error) {
 	if s == "whitespace" {
 		return api.WhitespaceDelimiter, nil

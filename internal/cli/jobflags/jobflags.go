@@ -68,8 +68,8 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	return job, nil
 }
 
-// jobFileAsInput returns a warning if the only input is a valid job file. That happens with
-// `run job.yaml --sql …`, where the user probably wanted to replace the file's query.
+// jobFileAsInput returns a warning if the job's only input file is itself a valid job file. For example,
+// `run job.yaml --sql …` reads job.yaml as data, but the user probably wanted to replace its query.
 func (f *Flags) jobFileAsInput(inputs []string) string {
 	if f.fromFile || len(inputs) != 1 || !IsJobFile(inputs[0]) {
 		return ""

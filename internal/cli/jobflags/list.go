@@ -10,7 +10,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Add adds the job flags to cmd.
+// Add defines on cmd the flags that describe a job, such as --sql and --output. After cmd has parsed its
+// command line, call Parse on the result to get the job.
 func Add(cmd *cobra.Command) *Flags {
 	f := &Flags{cmd: cmd}
 	cmd.Flags().SortFlags = false
@@ -33,7 +34,7 @@ var Processors = []string{"sql", "command", "python", "function", "mapper", "red
 // those stages.
 func (f *Flags) apply(spec *pb.JobSpec) {
 	if f.anyGiven("batches", "batch-records", "batch-bytes") {
-		b := ensureBatching(spec) // a job has only one of these three sizes, so clear the job file's choice
+		b := ensureBatching(spec) // Batches, Records and Bytes exclude each other, so clear the job file's value
 		b.Batches, b.Records, b.Bytes = 0, 0, 0
 	}
 	for _, flag := range f.all {
@@ -160,7 +161,7 @@ func (f *Flags) python() {
 	f.text("python-interpreter", "stages[].python_options.interpreter", "program", "the Python to run (default: the active virtual environment, or python3)").inStages(pythonStages)
 }
 
-// onlyStage replaces the job's stages with one new stage, and returns it.
+// onlyStage replaces the job's stages with one empty stage, and returns the new list of stages.
 func onlyStage(spec *pb.JobSpec) []*pb.Stage {
 	spec.Stages = []*pb.Stage{{}}
 	return spec.Stages
@@ -180,8 +181,8 @@ func lastUserCode(spec *pb.JobSpec) []*pb.Stage {
 	return stages[max(len(stages)-1, 0):]
 }
 
-// stagesOf returns the stages that match a predicate. If none match, it returns the first stage. A flag
-// then sets its option on a stage of the wrong kind, and api.Check reports the mistake.
+// stagesOf returns the stages that match the predicate. If none match, it returns the first stage, so
+// that api.Check can report a misplaced flag, such as --shell with --sql.
 func stagesOf(spec *pb.JobSpec, is func(*pb.Stage) bool) []*pb.Stage {
 	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool { return !is(s) })
 	if len(stages) == 0 {

@@ -22,11 +22,11 @@ type Field struct {
 	Path string
 }
 
-// Fields returns every job flag with its field.
+// Fields returns every job flag, with the path of the JobSpec field that the flag sets.
 var Fields = sync.OnceValue(func() []Field {
 	f := Add(&cobra.Command{})
 	f.AddSharing()
-	fields := []Field{{"output-format", "sink.format"}} // the commands define this flag themselves
+	fields := []Field{{"output-format", "sink.format"}} // package cli defines --output-format, so f.all lacks it
 	for _, flag := range f.all {
 		fields = append(fields, Field{flag.name, flag.field})
 	}
@@ -47,7 +47,8 @@ var (
 	listIndex = regexp.MustCompile(`\[\d*\]`)
 )
 
-// translate returns the faults with each field path replaced by its displayName.
+// translate returns a copy of faults in which field paths, such as source.format, are replaced by flag
+// names, such as --format. See displayName for the rules.
 func (f *Flags) translate(faults api.Faults) api.Faults {
 	translated := make(api.Faults, len(faults))
 	for i, fault := range faults {
@@ -59,10 +60,12 @@ func (f *Flags) translate(faults api.Faults) api.Faults {
 	return translated
 }
 
-// displayName returns the name by which an error message should call the job field at path. If the user
-// gave flags that set this field, it names these flags. Next it tries given flags that set the field's
-// parent or children. Failing that, it returns path if the job comes from a file, and otherwise the flag
-// that would set the field.
+// displayName returns the name to use in error messages for the job field at path. It takes the first of
+// these that applies:
+//   - the flags on the command line that set this field;
+//   - the flags on the command line that set the field's parent or children;
+//   - the flag that would set the field, unless the job comes from a job file;
+//   - path itself.
 func (f *Flags) displayName(path string) string {
 	if strings.HasPrefix(path, "source.files[") {
 		return "a path"

@@ -30,9 +30,9 @@ func isFileName(path string) bool {
 		slices.Contains(output.UnsupportedCompressions, filepath.Ext(path))
 }
 
-// resolveOutput handles an --output that names a single file or standard output. The flag has stored its
-// value in the spec as an output folder for the workers. resolveOutput removes that folder, because the
-// client writes such a result itself.
+// resolveOutput handles an --output that names a single file or standard output. Flags.apply stores
+// every --output in job.Spec as a folder for the workers to write to. resolveOutput removes that folder
+// from the spec, because the client itself writes single files and standard output.
 func (f *Flags) resolveOutput(job *Job) error {
 	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
 	switch path := to.GetFolder(); {

@@ -35,7 +35,7 @@ func (f *Flags) tableOptions() {
 	}
 }
 
-// formatFlags returns a new set of the flags that say how to read files.
+// formatFlags returns a new Flags with only the input format flags, such as --format and --csv-header.
 func formatFlags() *Flags {
 	f := &Flags{cmd: &cobra.Command{}}
 	f.source()

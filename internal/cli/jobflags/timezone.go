@@ -32,9 +32,9 @@ func localTimeZone() string {
 	return name
 }
 
-// CheckTimeZone returns a fault if neither the system nor DuckDB knows the time zone name. A binary that
-// was built without DuckDB accepts every name. file is the job file to mention in the fault, and may be
-// empty.
+// CheckTimeZone returns a fault if neither the system nor DuckDB knows the named time zone. A binary
+// that was built without DuckDB accepts every name. The parameter file is the job file to mention in the
+// fault, and may be empty.
 func CheckTimeZone(name, file string) api.Faults {
 	if _, err := time.LoadLocation(name); err == nil { // try the system's time zones first, because opening DuckDB is slow
 		return nil

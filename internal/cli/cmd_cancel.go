@@ -22,7 +22,7 @@ committed. Name the jobs, or select them with --user or --live.`,
 	reason := cmd.Flags().String("reason", "", "record this `text` as the reason")
 	cmd.Args = func(cmd *cobra.Command, ids []string) error {
 		switch {
-		case *user == "" && cmd.Flags().Changed("user"): // --user "$UNSET" must not select all users' jobs
+		case *user == "" && cmd.Flags().Changed("user"): // with an unset shell variable, --user "$NAME" must not select all users' jobs
 			return usage("--user is empty: give a name")
 		case *user == "" && !*live:
 			return oneOrMore(whichJobs)(cmd, ids)

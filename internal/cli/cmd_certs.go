@@ -187,7 +187,7 @@ func (m *keyMaker) checkExisting(name string) {
 
 // hosts returns the host names to put in a certificate: the values of --host. For a coordinator or a
 // worker, it adds the certificate's name, the loopback addresses and this machine's host name.
-// Millrace ignores host names, but other TLS clients verify them.
+// Millrace doesn't verify the host names in certificates, but other TLS clients do.
 func (m *keyMaker) hosts(name string, roles []identity.Role) []string {
 	if !slices.Contains(roles, identity.Coordinator) && !slices.Contains(roles, identity.Worker) {
 		return m.options.hosts

@@ -89,8 +89,9 @@ $XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
 	return cmd
 }
 
-// configured is a subcommand of `config`, such as `config worker`. Its finish function fills in the
-// defaults that are computed at run time, such as the number of cores.
+// configured is a subcommand of `config`, such as `config worker`, which shows the settings of
+// `millrace worker`. finish fills in the defaults that are computed at run time, such as the number of
+// cores.
 type configured struct {
 	cmd    *cobra.Command
 	finish func() error
@@ -112,17 +113,18 @@ func (a *app) configurableCommands() []configured {
 	}
 }
 
-// settingJSON is one setting as JSON.
+// settingJSON is one row of the output of `millrace config`: a setting, its value and its source.
 type settingJSON struct {
-	Command string `json:"command,omitempty"` // set if the list covers several commands
+	Command string `json:"command,omitempty"` // empty if `config` shows the settings of only one command
 	Name    string `json:"name"`
 	Value   string `json:"value"`
 	Origin  string `json:"origin"`
 	Where   string `json:"where,omitempty"`
 }
 
-// effectiveSettings converts resolved to the rows that `config` prints. If the user didn't give a
-// setting, its row shows the default that command c would compute at startup.
+// effectiveSettings returns the rows that `config` prints, one for each setting in resolved. If the
+// user didn't give a setting, its row shows the default that c's command would compute at startup.
+// command is the text of the COMMAND column, and may be empty.
 func effectiveSettings(command string, c configured, resolved []settings.Setting) ([]settingJSON, error) {
 	if err := c.finish(); err != nil {
 		return nil, err
@@ -134,7 +136,8 @@ func effectiveSettings(command string, c configured, resolved []settings.Setting
 		case s.Name == logName:
 			s.Value = strings.ToLower(defaultLevel(c.cmd.Name()).String())
 		case own != nil && own.Value.String() != "":
-			// Only c's own flags are read: global flags hold the values of `config` itself.
+			// Take the default from a local flag only. A global flag, such as --json, holds the value
+			// for the running `config` command.
 			s.Value = own.Value.String()
 		}
 		list[i] = settingJSON{command, s.Name, s.Value, s.Origin, s.Where}

@@ -28,7 +28,7 @@ import (
 const coordinatorName = "coordinator"
 
 // A coordinator's default addresses. Clients connect to defaultListen and workers join defaultGossip,
-// unless flags say otherwise. With --pki, the coordinator listens on sharedListen.
+// unless flags say otherwise. With --pki, the default for --listen is sharedListen.
 const (
 	defaultListen = "127.0.0.1:7400"
 	defaultGossip = "127.0.0.1:7401"
@@ -143,7 +143,8 @@ func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 	f.Count(&c.MaxSessions, "max-workers", "", 1, "the maximum number of workers")
 }
 
-// finish computes the settings that depend on other settings.
+// finish validates the parsed flags, and fills in the defaults that depend on other flags or on the
+// machine. For example, --gossip defaults to the port after --listen.
 func (o *coordinatorOptions) finish() error {
 	c := &o.config
 	if o.pki != "" {
@@ -153,7 +154,7 @@ func (o *coordinatorOptions) finish() error {
 		c.Listen = cmp.Or(c.Listen, sharedListen)
 		c.GossipKeyFile = cmp.Or(c.GossipKeyFile, filepath.Join(o.pki, "gossip.key"))
 		key := identity.AuthorityIn(o.pki).Key
-		if _, err := os.Stat(key); err == nil { // the CA's key may be kept offline
+		if _, err := os.Stat(key); err == nil { // a missing file is not an error: the CA's key may be kept offline
 			c.CAKey = cmp.Or(c.CAKey, key)
 		}
 	}
@@ -183,7 +184,8 @@ func (o *coordinatorOptions) finish() error {
 	return nil
 }
 
-// checkTimes returns an error if --heartbeat is too long, or --worker-gone too short, for --lease.
+// checkTimes returns an error if --heartbeat is more than a third of --lease, or if --worker-gone is
+// set to less than --lease.
 func (o *coordinatorOptions) checkTimes() error {
 	c := &o.config.Coordinator
 	if c.Heartbeat > c.Lease/3 {
@@ -196,7 +198,7 @@ func (o *coordinatorOptions) checkTimes() error {
 	return nil
 }
 
-// portAfter returns the address with the next higher port. Port 0 stays 0.
+// portAfter adds 1 to the port of a host:port address. Port 0, which means any free port, stays 0.
 func portAfter(address string) (string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {

@@ -151,8 +151,8 @@ func (conn *connection) letter(ctx context.Context, id string, number int) (foun
 	return nil, err
 }
 
-// noLetters returns the error for a job without dead letters. The error says whether the job never
-// had any, or they were deleted.
+// noLetters returns the error to show when a job has no dead letters. The error says whether the job
+// never had any, or `dead drop` deleted them.
 func (conn *connection) noLetters(ctx context.Context, id string) error {
 	job, err := conn.Get(ctx, id)
 	switch {
@@ -217,7 +217,7 @@ Parquet rows are exported as JSON.`,
 }
 
 // exportLetters writes a job's bad records in the format of the job's input. It skips any record that
-// was stored truncated, because the remaining part could be mistaken for a whole record.
+// was stored truncated, because the stored part could be mistaken for a whole record.
 func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to io.Writer) error {
 	layout, err := a.layoutOf(ctx, conn, id)
 	if err != nil {
@@ -282,8 +282,9 @@ func (a *app) layoutOf(ctx context.Context, conn *connection, id string) (l inpu
 	return l, nil
 }
 
-// header returns the start of an exported file: one empty line for each line that the job skips, and
-// then the column names, if there are any.
+// header returns the start of an exported file: l.skip empty lines, and then the column names, if
+// there are any. The empty lines let the same job read the export, because the job skips the first
+// l.skip lines of each file.
 func (l inputLayout) header() []byte {
 	skipped := bytes.Repeat([]byte{l.dialect.Newline()}, l.skip)
 	if l.names == nil {
@@ -293,8 +294,8 @@ func (l inputLayout) header() []byte {
 }
 
 // record converts a dead letter's record to the format of the input files. When a user's function
-// fails on a CSV row, the row is stored as a JSON object, so record turns that object back into CSV.
-// Any other text is returned unchanged.
+// fails on a CSV row, the dead letter holds the row as a JSON object. This method turns such an object
+// back into CSV, and returns any other text unchanged.
 func (l inputLayout) record(text []byte) []byte {
 	var object map[string]any
 	decoder := json.NewDecoder(bytes.NewReader(text))

@@ -122,8 +122,8 @@ func sharesServer(a, b string) bool {
 	return slices.ContainsFunc(strings.Split(a, ","), func(server string) bool { return slices.Contains(known, server) })
 }
 
-// refresh asks the coordinator at server for a new certificate, if own has none yet or its
-// certificate is due for renewal.
+// refresh asks the coordinator at the address server for a new certificate, and stores the certificate
+// in own. It does nothing if own has a certificate that is not yet due for renewal.
 func (a *app) refresh(ctx context.Context, own *identity.Own, server string) error {
 	err := own.Refresh(ctx, "", a.logger(a.stderr), func() (identity.Conn, error) {
 		client, err := dial(server, own.Files())
@@ -145,12 +145,13 @@ type closableConn struct {
 }
 
 // useLogin fills o with the certificate and the coordinator addresses that `millrace login` saved. It
-// does nothing if o already has a certificate. If --server is a loopback address that the login
-// doesn't list, it is probably another cluster, so the certificate is not used.
+// does nothing if o already has a certificate. It doesn't use the saved certificate if --server is a
+// loopback address other than the saved addresses, because that server probably belongs to another
+// cluster.
 func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	dir, err := loginFolder()
 	if err != nil || o.tls.Set() {
-		return nil // there is no home folder to hold a login, or no login is needed
+		return nil // the user has no home folder to hold a login, or o already has a certificate
 	}
 	saved, err := os.ReadFile(filepath.Join(dir, loginServer))
 	if errors.Is(err, fs.ErrNotExist) {

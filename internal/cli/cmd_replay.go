@@ -91,7 +91,8 @@ func (a *app) replayCommand() *cobra.Command {
 // placePattern matches a range of an input file as error messages print it: FILE:FROM-TO or FROM-TO.
 var placePattern = regexp.MustCompile(`^(?s:(.*):)?([0-9]{1,18})-([0-9]{1,18})$`)
 
-// parseBatch parses the arguments of replay: a job ID, and optionally a batch.
+// parseBatch parses the arguments of `millrace replay`: a job ID, optionally followed by FILE,
+// FILE:FROM-TO, FROM-TO or "letter N".
 func parseBatch(args []string) (batchChoice, error) {
 	which := batchChoice{request: &pb.GetBatchRequest{Id: args[0]}}
 	rest := args[1:]
@@ -118,7 +119,8 @@ func parseBatch(args []string) (batchChoice, error) {
 	return which, nil
 }
 
-// replay fetches a batch and runs it.
+// replay fetches the chosen batch from the coordinator, runs the batch in this process, and writes the
+// batch's output to out.
 func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, out *output.Writer) error {
 	var letter *pb.DeadLetter
 	if which.letter > 0 {

@@ -39,8 +39,8 @@ func (a *app) resultCommand() *cobra.Command {
 	})
 }
 
-// result waits for a job to end, and writes its result. It also prints a summary, unless the job had
-// already ended when the command started.
+// result waits for a job to end, and writes the job's result to standard output or the --output file.
+// It also prints a summary, unless the job had already ended when the command started.
 func (a *app) result(ctx context.Context, conn *connection, id string, o *reportOptions) error {
 	r, err := a.newReporter(ctx, conn, nil, o)
 	if err != nil {

@@ -66,14 +66,16 @@ func (a *app) printRetryStarted(summary *pb.Summary) error {
 	return a.print("%s is retrying %s: millrace watch %[1]s\n", id, view.Count(records, "record", "records"))
 }
 
-// printRetried prints the outcome of a retry.
+// printRetried prints the outcome of `millrace retry` after the job has ended, such as how many of the
+// bad records succeeded this time.
 func (a *app) printRetried(r *reporter) error {
 	job, retry := r.summary.GetJob(), r.summary.GetRetry()
 	switch {
 	case a.json:
 		return a.printJSONLine(r.summary)
 	case retry.GetRecords() == 0:
-		// The retry continued a failed or cancelled job, so report it like a new job.
+		// No bad records were retried: the retry continued a failed or cancelled job. Print the same
+		// summary as for a new job.
 		err := r.printOutcome()
 		if job.GetState() == pb.JobState_JOB_STATE_DONE && job.GetKept() && !r.options.quiet {
 			fmt.Fprintf(a.stderr, "for the result, run: millrace result %s [-o FILE]\n", job.GetId())

@@ -120,7 +120,8 @@ type newJob struct {
 	report        reportOptions
 }
 
-// addJobFlags adds the flags of every command that starts a job.
+// addJobFlags adds the flags that `run`, `submit` and `update` share to cmd. It returns the job that
+// those flags write to.
 func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
 	job := &newJob{flags: jobflags.Add(cmd)}
 	addFormatFlag(cmd, &job.report.format)
@@ -139,9 +140,9 @@ func (j *newJob) parse(args []string) (err error) {
 	return nil
 }
 
-// reporterFor creates the reporter for a new job, and opens the destination of the job's result. It
-// also prints warnings about likely mistakes in the job, which could otherwise succeed with a wrong
-// result.
+// reporterFor creates the reporter that shows a new job's progress and outcome, and opens the
+// destination of the job's result. It also warns about likely mistakes, such as a pipe in --command
+// without --shell. A job with such a mistake could succeed with a wrong result.
 func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*reporter, error) {
 	r, err := a.newReporter(ctx, conn, job.Spec, &job.report)
 	if err != nil {
@@ -187,9 +188,9 @@ const minGoMemory = 128 << 20
 
 // goMemory returns the soft memory limit for the Go runtime, given the job's total memory in bytes.
 //
-// SQL queries need little of Go's heap, because DuckDB allocates its memory outside of it. So Go gets
-// a quarter of the total if the job has queries, and half if it has both queries and Go functions.
-// Without queries, Go gets all of it.
+// SQL queries need little of Go's heap, because DuckDB allocates its own memory. So Go gets a quarter
+// of the total if the job has queries but no Go functions, and half if the job has both. Without
+// queries, Go gets the whole total.
 func goMemory(spec *pb.JobSpec, memory int64) int64 {
 	var queries, functions bool
 	for _, stage := range api.Stages(spec) {

@@ -143,7 +143,7 @@ type storeJSON struct {
 	Findings  []findingJSON `json:"findings"`
 }
 
-// findingJSON is a damaged or missing object.
+// findingJSON describes a damaged or missing object of a store, in the output of `store check --json`.
 type findingJSON struct {
 	Object  string `json:"object"`
 	Problem string `json:"problem"`
@@ -185,9 +185,9 @@ func (a *app) printStoreReport(r log.Report, runs int) error {
 	return a.print("%s: %s\n", strings.Join(checked, "; "), verdict)
 }
 
-// prepareRestored gives the job log in a restored backup a new name, which changes all job IDs. If
-// the coordinator that wrote the log is still running, s may be the live store rather than a backup.
-// In that case it fails unless force is set. It always fails if the log is unreadable.
+// prepareRestored gives the job log in the restored backup s a new name, which changes all job IDs. It
+// fails if the log is unreadable. Unless force is set, it also fails if the coordinator that wrote the
+// log is still running, because s may then be the live store rather than a backup.
 func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) error {
 	report, err := coordinator.CheckLog(ctx, s)
 	if err != nil {

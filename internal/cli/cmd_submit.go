@@ -120,7 +120,8 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	return o
 }
 
-// submit submits the job that args describe. It prints the job's ID, or waits for the job.
+// submit sends the job that the flags and args describe to a cluster, and prints the job's ID. With
+// --wait, it waits for the job and prints the result instead.
 func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitOptions) error {
 	if err := job.parse(args); err != nil {
 		return err
@@ -152,7 +153,7 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	})
 }
 
-// printSubmitted prints a new job's ID, or the whole job as JSON.
+// printSubmitted prints a new job's ID. With --json, it prints the whole job instead.
 func (a *app) printSubmitted(job *pb.Job) error {
 	if a.json {
 		return a.printJSONLine(job)
@@ -166,7 +167,8 @@ func (a *app) printSubmitted(job *pb.Job) error {
 // maxUserBytes limits the length of a user's name.
 const maxUserBytes = 63
 
-// loginName returns the name of this process's user, or "" if it is unknown.
+// loginName returns the operating system's name for the current user. It returns "" if the name is
+// unknown or longer than maxUserBytes.
 func loginName() string {
 	login, err := user.Current()
 	if err != nil || len(login.Username) > maxUserBytes {

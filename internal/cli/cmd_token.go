@@ -94,8 +94,8 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	return a.print("%s\n", token)
 }
 
-// signToken returns a new token, signed by a coordinator. With --ca, it signs the token locally
-// instead, with the certificate authority's key in that folder.
+// signToken returns a new token, signed by a coordinator. With --ca FOLDER, it signs the token locally
+// instead, with the certificate authority's key in FOLDER.
 func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err error) {
 	if o.ca != "" {
 		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Valid: o.valid}
@@ -133,8 +133,8 @@ func (o *tokenOptions) gossipKeys() ([]byte, error) {
 	return keys, err
 }
 
-// readToken returns the token that arg gives. arg is either the token itself, or the name of a file
-// that holds it. Using a file hides the token from ps.
+// readToken returns arg if arg is a token or is empty. Otherwise it reads the token from the file
+// named arg. A file keeps the token out of the command line, which other users can see with ps.
 func readToken(arg string) (string, error) {
 	if token := strings.TrimSpace(arg); arg == "" || strings.HasPrefix(token, identity.TokenPrefix) {
 		return token, nil

@@ -16,8 +16,8 @@ import (
 // scripts/release reads this constant.
 const Version = "0.1.0"
 
-// releaseCommit is the Git commit of a release build. scripts/release sets it with a linker flag. If
-// it is empty, `millrace version` takes the commit from Go's build information.
+// releaseCommit is the Git commit of a release build. scripts/release sets it with a linker flag. In
+// other builds it is empty, and `millrace version` takes the commit from Go's build information.
 var releaseCommit string
 
 const modulePath = "github.com/millrace/millrace"
@@ -71,7 +71,7 @@ func downloadedVersion(m *debug.Module) string {
 	return m.Version
 }
 
-// versionInfo describes this binary. An unknown value is empty.
+// versionInfo is the output of `millrace version`. A field is empty if its value is unknown.
 type versionInfo struct {
 	Version string `json:"version"`
 	Commit  string `json:"commit"`

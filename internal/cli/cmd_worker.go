@@ -75,7 +75,7 @@ func (a *app) workerCommand() *cobra.Command {
 	completeFiles(cmd)
 	for _, name := range []string{"data-root", "temp-dir"} {
 		if err := cmd.MarkFlagDirname(name); err != nil {
-			panic(err) // the flag doesn't exist
+			panic(err) // MarkFlagDirname fails only if cmd has no flag with this name
 		}
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.runWorker(cmd.Context(), config) }
@@ -112,7 +112,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	return c
 }
 
-// checkLabel rejects a label that is too long.
+// checkLabel rejects a --label whose name or value is longer than api.MaxLabelBytes.
 func checkLabel(name, v string) error {
 	if len(name) > api.MaxLabelBytes || len(v) > api.MaxLabelBytes {
 		return fmt.Errorf("%s=%s: a label's name and value can have at most %d bytes each", name, v, api.MaxLabelBytes)
@@ -159,7 +159,7 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 	}
 	duckdb.SetCeiling(c.MemoryBytes)
 	if os.Getenv("GOMEMLIMIT") == "" {
-		debug.SetMemoryLimit(max(c.MemoryBytes/2, minGoMemory)) // the other half is for DuckDB
+		debug.SetMemoryLimit(max(c.MemoryBytes/2, minGoMemory)) // Go gets half of --max-memory; the rest is for DuckDB
 		if os.Getenv("GOGC") == "" {
 			debug.SetGCPercent(workerGC)
 		}
@@ -182,7 +182,8 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 }
 
 // stopError returns the error for a worker that stopped without finishing a drain. If a signal
-// cancelled ctx, the error has that signal's exit status. Otherwise it is err with status 1.
+// cancelled ctx, the error has that signal's exit status. Otherwise stopError returns err with exit
+// status 1.
 func (a *app) stopError(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, nil}

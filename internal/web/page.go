@@ -74,5 +74,5 @@ func htmlTableOf(t *view.Table, link func(string) string) *htmlTable {
 func render(w http.ResponseWriter, status int, p *page) {
 	w.Header().Set("Content-Type", "text/html; charset=utf-8")
 	w.WriteHeader(status)
-	pageTemplate.Execute(w, p) //nolint:errcheck // it fails only if the browser has disconnected
+	pageTemplate.Execute(w, p) //nolint:errcheck // Execute fails only if the browser has disconnected
 }

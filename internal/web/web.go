@@ -27,8 +27,8 @@ type Site struct {
 	Client *api.Client
 	// State returns the cluster's workers and the jobs that have not ended.
 	State func(context.Context) (view.Cluster, error)
-	// JobReport describes a job in the same text as `millrace get`. waiting lists the reasons why the
-	// job waits.
+	// JobReport returns the text that `millrace get` prints for a job. The parameter waiting lists the
+	// reasons why the job is waiting.
 	JobReport func(job *pb.Job, waiting []string) string
 	// CallError takes the error of a failed call to the coordinator, and adds advice for the user.
 	CallError func(context.Context, error) error
@@ -37,8 +37,8 @@ type Site struct {
 // Home returns the URL path of the home page, which includes the secret key.
 func (s *Site) Home() string { return "/" + s.Key + "/" }
 
-// Handler serves the pages. Each URL path must start with the secret s.Key. A cookie would leak the key,
-// because browsers send a cookie to every port of a host.
+// Handler serves the site's pages. The URL path of each page must start with the secret s.Key. The key
+// is in the path because a cookie would leak it: browsers send a cookie to every port of a host.
 func (s *Site) Handler() http.Handler {
 	pages := http.StripPrefix("/"+s.Key, s.pages())
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

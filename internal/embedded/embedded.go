@@ -48,11 +48,11 @@ type Config struct {
 	Slots int
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
-	// Folder holds temporary files, and outputs that don't fit in memory. It must
-	// exist, and the caller removes it.
+	// Folder holds temporary files, and outputs that don't fit in memory. The folder must exist, and the
+	// caller removes it.
 	Folder string
 	// Store keeps the job's progress, so that another process can continue the job. Only this cluster
-	// may use the store. If it is nil, the progress is lost when this process ends.
+	// may use the store. If Store is nil, the progress is lost when this process ends.
 	Store store.Store
 	// Resumable splits a query into several batches even if one batch would be faster, so that an
 	// interrupted run can continue from the finished batches.
@@ -61,13 +61,14 @@ type Config struct {
 	Labels map[string]string
 	// Console is the standard input and output of streaming jobs. It may be nil.
 	Console *agent.Console
-	// ProgramOutput receives the standard error of programs as they write it; may be nil.
+	// ProgramOutput receives the standard error of the job's programs while they run. ProgramOutput may
+	// be nil.
 	ProgramOutput func(*pb.LogEntry)
-	// Functions are the Go functions in the binary.
+	// Functions are the Go functions that are compiled into this binary, for a job's stages to call.
 	Functions *function.Registry
 	// WarmSQL opens DuckDB at startup instead of at the first query. Set it if the job has a query.
 	WarmSQL bool
-	// Force overrides the planner's choice of how to split queries. It is nil except in tests.
+	// Force overrides the planner's choice of how to split queries. Only tests set Force.
 	Force *derive.Force
 	// Version is the version of the binary.
 	Version string
@@ -86,7 +87,7 @@ type Cluster struct {
 	cancel   context.CancelCauseFunc
 	leads    chan struct{} // closed once the coordinator is the leader and accepts jobs
 	ended    chan error    // receives the result of each goroutine: coordinator, server and worker
-	parts    int           // the number of goroutines that start has started
+	parts    int           // the number of goroutines that send to the ended channel
 }
 
 // errClosed is the cause with which Close cancels the cluster.
@@ -109,7 +110,8 @@ func (c *Cluster) Wait(ctx context.Context) error {
 	}
 }
 
-// Cancel cancels the context that Alive returns. The caller must still call Close.
+// Cancel tells the coordinator and the worker to stop, by cancelling the context that Alive returns. The
+// caller must still call Close.
 func (c *Cluster) Cancel(cause error) { c.cancel(cause) }
 
 // Start starts the coordinator and the worker. They run until Close.
@@ -166,13 +168,13 @@ func (c *Cluster) persist(config *coordinator.Config) {
 	}
 }
 
-// ErrTakenOver is the reason why the cluster stops if another process has taken over its store.
-// context.Cause(c.Alive()) then returns it.
+// ErrTakenOver means that the cluster has stopped because another process has taken over Config.Store.
+// It is then the cause of the context that Cluster.Alive returns.
 var ErrTakenOver = errors.New("another process started the same job and has taken it over")
 
 // join creates the worker and the client. Each has its own connection to the coordinator, so that
-// reading a large result never delays the worker's messages. alone means that no other process can
-// continue the worker's jobs.
+// reading a large result never delays the worker's messages. The parameter alone is true if no other
+// process can continue the worker's jobs.
 func (c *Cluster) join(config Config, alone bool) error {
 	forClient, err := c.dial()
 	if err != nil {

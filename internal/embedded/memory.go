@@ -9,8 +9,9 @@ import (
 	"strings"
 )
 
-// By default, a worker may use memoryShare of the free memory, and at least minDefaultMemory. A local
-// run uses at most maxDefaultMemory, which keeps the whole process under 1 GiB.
+// A worker's default memory limit is the fraction memoryShare of the free memory, but at least
+// minDefaultMemory bytes. A local run's default is also capped at maxDefaultMemory bytes, which keeps
+// the whole process under 1 GiB.
 const (
 	memoryShare      = 0.7
 	maxDefaultMemory = 768 << 20
@@ -21,8 +22,9 @@ const (
 // most 768 MiB.
 func DefaultMemory() int64 { return min(FreeMemory(), maxDefaultMemory) }
 
-// FreeMemory returns the default memory limit of a cluster's worker, in bytes. It is 70 % of the
-// memory that is free on the machine and in the control group, in whole MiB, and at least 64 MiB.
+// FreeMemory returns the default memory limit of a cluster's worker, in bytes. The limit is 70 % of the
+// free memory of the machine or of the cgroup, whichever is less. It is rounded down to whole MiB, and
+// is at least 64 MiB.
 func FreeMemory() int64 {
 	free := min(groupMemory("/proc/self/cgroup", "/sys/fs/cgroup"), availableMemory("/proc/meminfo"))
 	return int64(max(float64(free)*memoryShare, minDefaultMemory)) &^ (1<<20 - 1)
@@ -63,7 +65,8 @@ func readNumber(path string) int64 {
 	return n
 }
 
-// availableMemory returns the bytes that the machine can allocate without swapping.
+// availableMemory returns the bytes that the machine can allocate without swapping, or math.MaxInt64 if
+// that is unknown. path is the path of /proc/meminfo.
 func availableMemory(path string) int64 {
 	file, err := os.Open(path)
 	if err != nil {

@@ -18,9 +18,9 @@ import (
 	framing "github.com/millrace/millrace/internal/store/output"
 )
 
-// claim is an object in the store that records which unfinished job uses a --key or an output folder. If
-// a different job needs the same key or folder, it reads the claim to find and remove the earlier job.
-// The methods hold, release and delete do nothing on a nil claim.
+// claim is an object in the store that records which unfinished job uses a --key or an output folder. A
+// run of a different job that needs the same key or folder reads the claim to find and remove the
+// earlier job. The methods hold, release and delete do nothing on a nil claim.
 type claim struct {
 	Folder string // the job's folder in the store
 	Spec   string // the hash of the job's spec
@@ -37,13 +37,13 @@ type claim struct {
 // maxClaimBytes limits the size of a claim.
 const maxClaimBytes = 64 << 10
 
-// makeClaim returns the claim on this job's --key or output folder, without storing it. It returns nil
-// if the job needs no claim. If a different job has claimed the key or folder and is no longer running,
-// makeClaim first removes that job from the store.
+// makeClaim returns the claim on this job's --key or output folder, but doesn't store the claim. The
+// claim is nil if the job needs no claim. If a different job has claimed the key or folder and is no
+// longer running, makeClaim first removes that job from the store.
 func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string) (*claim, error) {
 	spec, err := deterministic.Marshal(r.spec)
 	c := &claim{Folder: folder, Spec: fmt.Sprintf("%x", sha256.Sum256(spec)), store: all}
-	c.Host, _ = os.Hostname() // if the host name is unknown, mayBeRunning assumes that the process runs
+	c.Host, _ = os.Hostname() // if the host name is unknown, mayBeRunning assumes that a claim's process still runs
 	if files := r.spec.GetSink().GetFiles(); files != nil && err == nil {
 		c.Output, err = filepath.Abs(files.GetFolder())
 	}
@@ -68,7 +68,7 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 		return nil, invalid("--key %q belongs to a different job, which process %d on %s may still be running: let that command finish, or choose another --key",
 			key, old.Process, cmp.Or(old.Host, "another machine"))
 	default:
-		return nil, nil // run without a claim: the job fails if the folder has the other job's files
+		return nil, nil // another job may be using the output folder: run without a claim, and fail later if its files are there
 	}
 	if r.spec.GetFollow() != nil { // streams need no claim: a changed stream continues from the old checkpoint
 		return nil, err
@@ -142,7 +142,8 @@ func (c *claim) delete(ctx context.Context) error {
 	return c.store.Delete(ctx, c.name)
 }
 
-// removeJob deletes the claim's job, its uncommitted output files, and the claim.
+// removeJob deletes the claim's job from the store, then the job's uncommitted output files, and then
+// the claim.
 func (c *claim) removeJob(ctx context.Context) error {
 	if err := store.DeleteAll(ctx, c.store, c.Folder+"/"); err != nil {
 		return err

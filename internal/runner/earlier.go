@@ -59,7 +59,8 @@ func (r *run) copyResults(ctx context.Context, folder string) (*pb.JobSpec, erro
 	return copies, nil
 }
 
-// copyResult waits for the job that name refers to (job:ID), and writes its result to a file in folder.
+// copyResult waits for the job that name refers to (job:ID), and writes the job's result to a new file
+// in folder. It returns the file's path.
 func (r *run) copyResult(ctx context.Context, name, folder string) (path string, err error) {
 	id := strings.TrimPrefix(name, ResultPrefix)
 	var job *pb.Job

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// follow watches a job until it ends, writes its result, and returns the error that describes how it
-// ended. Run, Submit, Follow and Retry all use it.
+// follow watches the job in r.latest until the job ends, and writes the result to r.Output. The returned
+// error describes how the job ended. Run, Submit, Follow and Retry all call follow.
 //
 // ctx ends when the user interrupts. The second context, calls, is for requests to the coordinator. It
 // can outlive ctx, so that follow still sees the end of a job that the interruption has cancelled.
@@ -50,7 +50,7 @@ func (r *run) follow(ctx, calls context.Context) error {
 }
 
 // readsResult reports whether the client reads the job's result from the coordinator. It is false if the
-// workers write the result, or if the caller doesn't want it.
+// workers write the result, if r.Output is nil, or if r.Explain is set.
 func (r *run) readsResult() bool {
 	return r.Output != nil && !r.Explain && !WorkersWriteResult(r.spec)
 }
@@ -61,8 +61,8 @@ func WorkersWriteResult(spec *pb.JobSpec) bool {
 	return spec.GetSink().GetFiles() != nil || spec.GetFollow() != nil
 }
 
-// readResult copies a job's result to the output. If the job restarts with wider column types, and
-// the output is a file, it starts over.
+// readResult copies a job's result to r.Output. If the job restarts with wider column types, and the
+// output is a file, readResult empties the file and copies the new result.
 func (r *run) readResult(calls context.Context, job *pb.Job) error {
 	read := func() error {
 		result, err := r.client.Result(calls, job.GetId())
@@ -84,7 +84,8 @@ func (r *run) readResult(calls context.Context, job *pb.Job) error {
 }
 
 // outcome returns the error that best explains how a job ended, or nil. readErr is the error from
-// reading the result. The job's own failure takes precedence, because it also makes the read fail.
+// reading the result. The job's own failure takes precedence over readErr, because a failed job also
+// makes the read fail.
 func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 	switch {
 	case r.Output != nil && r.Output.Err() != nil:
@@ -116,8 +117,8 @@ func cancelledError(job *pb.Job) error {
 	return api.Errorf(api.Cancelled, "the job was %s", state)
 }
 
-// report fetches and reports details after a job has ended: the plan if Explain is set, and otherwise
-// the number of dropped late records and the dead letters.
+// report adds details after a job has ended. If r.Explain is set, it stores the job's plan in r.summary.
+// Otherwise it emits a note on dropped late records and, if r.WantDeadLetters is set, the dead letters.
 func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 	if r.Explain && isDone(job) {
 		r.summary.Explanation, err = r.client.Explain(calls, job.GetId())
@@ -164,11 +165,12 @@ func (r *run) watch(calls context.Context, id string) error {
 	return nil
 }
 
-// explainInterval is how long a job must be idle before the runner asks the coordinator for the reason.
-// It is also the time between two such requests.
+// explainInterval is how long a job must be idle before the runner asks the coordinator why the job
+// waits. It is also the time between two such requests.
 const explainInterval = time.Second
 
-// explainWaits emits the reasons why an idle job waits, whenever they change.
+// explainWaits asks the coordinator periodically why an idle job waits. It emits an event whenever the
+// reasons change.
 func (r *run) explainWaits(ctx context.Context, id string, idleSince *atomic.Pointer[time.Time]) {
 	var emitted []string
 	for ticks := time.Tick(explainInterval); ; {
@@ -205,8 +207,9 @@ func (r *run) cancelAfter(ctx, calls context.Context, delay time.Duration) {
 	r.emitActivity(&pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_CANCELLING})
 }
 
-// followOnCluster follows a job on a cluster. If the user interrupts and cancelOnInterrupt is set, it
-// cancels the job. Without cancelOnInterrupt, it returns and leaves the job running.
+// followOnCluster waits for a job on a cluster to end, emits its progress, and writes its result. An
+// interruption cancels the job if cancelOnInterrupt is set. Otherwise an interruption only ends the
+// wait, and the job keeps running.
 func (r *run) followOnCluster(ctx context.Context, job *pb.Job, cancelOnInterrupt bool) error {
 	r.latest.Store(job)
 	calls, endCalls := context.WithCancel(context.Background())
@@ -238,8 +241,8 @@ func (r *run) followOnCluster(ctx context.Context, job *pb.Job, cancelOnInterrup
 	return &interruptedError{fmt.Sprintf(advice, job.GetId()), context.Cause(ctx)}
 }
 
-// mayHaveLogs reports whether the job may run a program that writes log lines. Other jobs, such as SQL
-// queries, skip the logs, because waiting for the last log lines takes a second.
+// mayHaveLogs reports whether the job may run a program that writes log lines. For other jobs, such as
+// SQL queries, the runner doesn't fetch logs, because waiting for the last log lines takes a second.
 func (r *run) mayHaveLogs() bool {
 	if r.spec == nil || r.spec.GetFollow() != nil {
 		return true

@@ -61,7 +61,7 @@ func moduleFiles(path string) (files []string) {
 	_ = filepath.WalkDir(path, func(file string, entry fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
-			return nil // Python reports a missing file when it imports it
+			return nil // skip the entry: if the program needs it, Python reports the failed import
 		case entry.IsDir() && entry.Name() == "__pycache__":
 			return filepath.SkipDir
 		case entry.Type().IsRegular():

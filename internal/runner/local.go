@@ -34,11 +34,11 @@ type Local struct {
 	Logger *slog.Logger
 
 	// Store is the folder or bucket URL that keeps the job's progress, so that a later run can continue
-	// the job. If it is empty, the progress is lost when Run returns.
+	// the job. If Store is empty, the progress is lost when Run returns.
 	Store string
-	// Key identifies the job in Store. If it is empty, the spec and the input files identify it.
+	// Key identifies the job in Store. If Key is empty, the spec and the input files identify the job.
 	Key string
-	// AllowBad treats the job as finished even if it has set bad records aside. Otherwise such a job
+	// AllowBad treats a job as finished even if the job has set bad records aside. Otherwise such a job
 	// stays in Store, and the next run retries these records.
 	AllowBad bool
 }
@@ -120,7 +120,8 @@ func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err 
 // streamStopTimeout is how long an interrupted stream may take to write its last results.
 const streamStopTimeout = 3 * time.Second
 
-// runOnce submits and follows a job that has no store.
+// runOnce submits the job of a local run without --store, and waits for the job to end. An interruption
+// cancels the job.
 func (r *run) runOnce(ctx, calls context.Context) error {
 	if err := r.submit(ctx, "", api.ReadOnce()); err != nil {
 		return orInterrupted(ctx, err)

@@ -54,7 +54,8 @@ func pipeInputs(spec *pb.JobSpec) map[string]string {
 }
 
 // copyPipes copies the job's standard input and pipes to files in folder, and changes r.spec to read
-// these files. A streaming job is the exception: it reads standard input directly.
+// these files. A streaming job (one with Follow in its spec) is the exception: it reads standard input
+// directly.
 func (r *run) copyPipes(ctx context.Context, folder string) error {
 	s, pipes := ensureSource(r.spec), pipeInputs(r.spec)
 	isStream := r.spec.GetFollow() != nil
@@ -90,8 +91,8 @@ func (r *run) copyPipes(ctx context.Context, folder string) error {
 }
 
 // drainPipes copies pipes to files in folder. It reads all pipes concurrently, because one program may
-// write to several. If standard input is redirected from a file, it creates a symbolic link to that file
-// instead of a copy.
+// write to several. If standard input is redirected from a file, drainPipes creates a symbolic link to
+// that file instead of a copy.
 func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]string) error {
 	var copied atomic.Int64
 	names := slices.Sorted(maps.Keys(pipes))
@@ -169,8 +170,8 @@ func (r *run) restoreNames(job *pb.Job) {
 	}
 }
 
-// redirectedFile returns the path of the file that standard input comes from, if it is a regular
-// file and still unread.
+// redirectedFile returns the path of the file that standard input is redirected from. It returns false
+// unless that file is a regular file and nothing has been read from it yet.
 func redirectedFile(stdin *os.File) (string, bool) {
 	path, err := os.Readlink(fmt.Sprintf("/proc/self/fd/%d", stdin.Fd()))
 	if err != nil {
@@ -239,7 +240,7 @@ func cantInline(reason string) error {
 		"Add --upload, save it to a file that the workers can read, or use millrace run.", reason)
 }
 
-// readAll is like io.ReadAll, but returns when ctx ends.
+// readAll is like io.ReadAll, but returns early with ctx.Err() if ctx ends.
 func readAll(ctx context.Context, from io.Reader) ([]byte, error) {
 	var data bytes.Buffer
 	done := make(chan error, 1)

@@ -3,7 +3,7 @@
 // reports everything as events; printing them and choosing an exit status is up to the caller.
 //
 // [Run], [Submit], [Follow] and [Retry] differ only in how they obtain a job. The last event of each
-// call is its end event, which describes the error that the call returns. Cancelling the context
+// call is an End event, which describes the error that the call returns. Cancelling the context
 // interrupts the call; the error then wraps the context's cause. The error code [api.Invalid] means that
 // the request is wrong, and [api.Failed] means that the job failed.
 package runner
@@ -37,8 +37,8 @@ type Options struct {
 	// Explain makes Run and Submit plan the job without running it.
 	Explain bool
 
-	// Each Want field turns on one kind of event. They are optional, because they need extra calls to
-	// the coordinator.
+	// Each Want field turns on one kind of event. These events are optional, because they need extra
+	// calls to the coordinator.
 	WantWaiting       bool
 	WantProgramOutput bool
 	WantDeadLetters   bool
@@ -135,8 +135,8 @@ func (r *run) emitProgramOutput(entry *pb.LogEntry) {
 // activityInterval is the time between two progress events of a client-side activity, such as an upload.
 const activityInterval = 100 * time.Millisecond
 
-// startActivity reports the progress of a client-side activity, such as an upload. It emits the result
-// of current every activityInterval, and once more when stop is called.
+// startActivity reports the progress of a client-side activity, such as an upload. It calls current to
+// get the progress, and emits that progress every activityInterval and once more when stop is called.
 func (r *run) startActivity(current func() *pb.Activity) (stop func()) {
 	return background(context.Background(), func(ctx context.Context) {
 		for ticks := time.Tick(activityInterval); ; {
@@ -151,7 +151,8 @@ func (r *run) startActivity(current func() *pb.Activity) (stop func()) {
 	})
 }
 
-// background runs task in a goroutine. stop cancels the task's context, and waits for it to return.
+// background runs task in a goroutine. The returned function cancels the task's context, and waits for
+// the task to return.
 func background(ctx context.Context, task func(context.Context)) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
@@ -182,7 +183,7 @@ func SetError(summary *pb.Summary, code api.Code, err error) {
 	summary.Error, summary.ErrorCode = api.Clip(err.Error(), maxTextBytes), code.String()
 }
 
-// orInterrupted returns the cause of the interruption if ctx has ended, and otherwise err.
+// orInterrupted returns err, but replaces a non-nil err with context.Cause(ctx) if ctx has ended.
 func orInterrupted(ctx context.Context, err error) error {
 	if err != nil && ctx.Err() != nil {
 		return context.Cause(ctx)

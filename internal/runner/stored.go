@@ -26,10 +26,10 @@ const (
 	// storedKey is the idempotency key with which a local run submits its job. All jobs can use the same
 	// key, because each job has its own folder in the store.
 	storedKey = "run"
-	// storedKeepFor is how long the store keeps an ended job. In practice, the job stays until a run
-	// removes it.
+	// storedKeepFor is how long the store keeps an ended job. Ten years means in practice that the job
+	// stays until a run removes it.
 	storedKeepFor = 10 * 365 * 24 * time.Hour
-	// cleanupTimeout limits the removal of a finished job from the store.
+	// cleanupTimeout limits the time for removing a job, or releasing its claim, when a run ends.
 	cleanupTimeout = time.Minute
 )
 
@@ -53,7 +53,8 @@ const (
 	// touchNothing leaves the store as it is, because this run never started the job, or another run has
 	// taken the job over.
 	touchNothing cleanup = iota
-	// keepJob leaves the job in the store for the next run, and records that no process runs it.
+	// keepJob leaves the job in the store for the next run, and records that no process runs the job
+	// now.
 	keepJob
 	// removeJob deletes the job from the store, and frees its --key or output folder for other jobs.
 	removeJob
@@ -84,8 +85,8 @@ func (r *run) openStored(ctx context.Context, local Local) (*storedRun, error) {
 	return &storedRun{run: r, local: local, folder: store.Under(all, folder), claim: claim}, nil
 }
 
-// jobIdentity returns bytes that are equal for two runs of the same job on the same files. For a stream,
-// they cover only the working directory and the stream's name, source and sink. So a stream with a
+// jobIdentity returns bytes that are equal for two runs of the same job on the same files. A stream's
+// identity covers only the working directory and the stream's name, source and sink. So a stream with a
 // changed query replaces the earlier stream.
 func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte, error) {
 	workDir, err := filepath.Abs(".")
@@ -178,7 +179,7 @@ func (s *storedRun) resume(ctx context.Context) error {
 }
 
 // resumeStream starts a streaming job, or continues the one in the store. If the stored job has ended or
-// its spec has changed, a new job replaces it and starts from its last checkpoint.
+// the spec has changed, resumeStream submits a new job, which starts from the stream's last checkpoint.
 func (s *storedRun) resumeStream(ctx context.Context) error {
 	earlier, err := s.client.List(ctx, 0) // newest first
 	if err != nil {

@@ -17,16 +17,17 @@ import (
 
 // Submission configures a job that runs on a cluster.
 type Submission struct {
-	// Key is the idempotency key: submitting again with the same key returns the same job. It may be
+	// Key is the idempotency key: submitting again with the same key returns the same job. Key may be
 	// empty.
 	Key string
 	// Request holds further options for api.Client.Submit, such as the user's name.
 	Request []api.SubmitOption
 	// Upload sends the job's input, tables and programs to the cluster.
 	Upload bool
-	// Wait follows the job to its end, and reads its result.
+	// Wait makes Submit wait until the job ends, and read the job's result.
 	Wait bool
-	// CancelOnInterrupt cancels the job on an interruption. Otherwise the job keeps running.
+	// CancelOnInterrupt cancels the job if the user interrupts the wait. If it is false, an interruption
+	// leaves the job running.
 	CancelOnInterrupt bool
 }
 
@@ -169,7 +170,8 @@ func ensureSource(spec *pb.JobSpec) *pb.Source {
 	return spec.Source
 }
 
-// replaceInput changes each of the job's input files and tables whose path is old to path.
+// replaceInput replaces one path with another in the job's input files and tables. old is the path to
+// replace.
 func replaceInput(spec *pb.JobSpec, old, path string) {
 	for i, file := range spec.GetSource().GetFiles() {
 		if file == old {

@@ -27,7 +27,7 @@ const (
 	maxReasonBytes = 1_000
 )
 
-// submitWithUploads submits the job and uploads files. If the upload fails, it cancels the job. folder
+// submitWithUploads submits the job and uploads files. If the upload fails, the job is cancelled. folder
 // holds the temporary copies of pipes and of earlier jobs' results.
 func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.Upload, folder string) (err error) {
 	declared := files
@@ -36,8 +36,8 @@ func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.U
 			return err
 		}
 	}
-	// After an interruption, give the submission time to finish: it returns the ID that is needed to
-	// cancel the job.
+	// After an interruption, give the submission time to finish. Cancelling the job needs the job ID
+	// from the response.
 	submitting, stop := withGracePeriod(ctx, cancelTimeout)
 	defer stop()
 	if err := r.submitToCluster(submitting, s, api.With(declared)); err != nil || !r.latest.Load().GetUploading() {
@@ -56,7 +56,7 @@ func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.U
 	return err
 }
 
-// withGracePeriod returns a context that stays alive for the duration grace after ctx has ended.
+// withGracePeriod returns a context that ends later than ctx. grace is the delay between the two ends.
 func withGracePeriod(ctx context.Context, grace time.Duration) (context.Context, func()) {
 	longer, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, func() { time.AfterFunc(grace, func() { cancel(context.Cause(ctx)) }) })
@@ -97,7 +97,7 @@ func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, 
 		if !isCopy {
 			continue
 		}
-		if file.GetPath() == copyPath { // otherwise copyPath is a link to a real file, whose path is stable
+		if file.GetPath() == copyPath { // if the paths differ, copyPath is a link to the user's file, whose path is stable
 			sum, err := hashFile(copyPath)
 			if err != nil {
 				return nil, err
@@ -166,7 +166,8 @@ func uploadOf(f *pb.Fragment) *pb.Upload {
 	return &pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()}
 }
 
-// add adds a file. If the list has the same file under another name, its content is sent only once.
+// add appends a file to the list. If the same file is already listed under another name, add sets
+// file.SameAs, so that the content is sent only once.
 func (u *uploadList) add(file *pb.Upload) {
 	resolved, err := filepath.EvalSymlinks(file.GetPath())
 	if err != nil {
@@ -192,9 +193,9 @@ func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table) {
 	}
 }
 
-// addPrograms adds the files that a stage's program needs. For a command, these are the words that start
-// with ./ or ../ and name a file. For a Python function, they are its file and the local modules that
-// the file imports.
+// addPrograms adds the files that a stage's program needs. A command needs each file that it names with
+// a leading ./ or ../, such as ./clean.sh. A Python function needs its source file and the local modules
+// that the file imports.
 func (u *uploadList) addPrograms(stage *pb.Stage) error {
 	if path, function, ok := api.SplitPython(stage.GetPython()); ok {
 		if len(localImports(path)) == 0 {

@@ -21,8 +21,8 @@ import (
 // UnsupportedCompressions lists the extensions of compressed files that Millrace can't write.
 var UnsupportedCompressions = []string{".bz2", ".xz", ".lz4", ".zip"}
 
-// file is a single output file, as in `-o out.parquet`. The client writes it, not the workers. The
-// result goes to a temporary file first, which is renamed when the result is complete.
+// file is a single output file, as in `-o out.parquet`. The client writes this file; the workers don't.
+// The result goes to a temporary file first, which is renamed when the result is complete.
 type file struct {
 	path      string // as the user typed it
 	overwrite bool
@@ -65,7 +65,7 @@ func Create(path string, overwrite bool) (*Writer, error) {
 // from Create.
 func (w *Writer) CanReset() bool { return w.file != nil }
 
-// Reset discards all data that was written to a file.
+// Reset discards all data that was written to the output file. Call it only if CanReset reports true.
 func (w *Writer) Reset() error {
 	if w.err == nil {
 		w.err = w.file.truncate()
@@ -73,7 +73,7 @@ func (w *Writer) Reset() error {
 	return w.err
 }
 
-// Commit gives the output file its final name. Call it after the whole result is written. It does
+// Commit gives the output file its final name. Call Commit after the whole result is written. It does
 // nothing for a Writer from New.
 func (w *Writer) Commit() error {
 	if w.file != nil && w.err == nil {
@@ -132,7 +132,7 @@ func (f *file) formatFor(produced pb.Format) string {
 }
 
 // createTemp creates the temporary file. If the output replaces an existing file, old describes that
-// file, and the temporary file gets its permissions.
+// file, and the temporary file gets the existing file's permissions.
 func (f *file) createTemp(old fs.FileInfo) (err error) {
 	resolved, _ := filepath.EvalSymlinks(f.path) // empty for a new file
 	f.target = cmp.Or(resolved, f.path)
@@ -187,14 +187,14 @@ func (f *file) commit() error {
 	return err
 }
 
-// rename gives the temporary file its final name. Without --overwrite, a file that appeared while
-// the job ran is kept.
+// rename gives the temporary file its final name. Without --overwrite, rename fails if another file with
+// that name has appeared while the job ran.
 func (f *file) rename() error {
 	if !f.overwrite {
 		if os.Link(f.tempPath, f.target) == nil {
 			return nil
 		}
-		if _, err := os.Lstat(f.target); err == nil { // if target is absent, Link failed for lack of hard links, so rename
+		if _, err := os.Lstat(f.target); err == nil { // if f.target doesn't exist, the file system lacks hard links: use os.Rename
 			return f.errExists()
 		}
 	}

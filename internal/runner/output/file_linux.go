@@ -23,7 +23,7 @@ func linkUnnamed(file *os.File, path string) error {
 	return unix.Linkat(unix.AT_FDCWD, fmt.Sprint("/proc/self/fd/", file.Fd()), unix.AT_FDCWD, path, unix.AT_SYMLINK_FOLLOW)
 }
 
-// startWriteback sends a file's new data to the disk, and doesn't wait for it.
+// startWriteback asks the kernel to write a file's new data to the disk, and doesn't wait for the write.
 func startWriteback(file *os.File) {
 	_ = unix.SyncFileRange(int(file.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) // the later Sync reports any write error
 }

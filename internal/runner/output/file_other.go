@@ -14,5 +14,5 @@ func createUnnamed(string, fs.FileMode) (*os.File, bool) { return nil, false }
 
 func linkUnnamed(*os.File, string) error { return errors.ErrUnsupported }
 
-// startWriteback does nothing: the system decides when to write.
+// startWriteback does nothing outside Linux: the kernel decides when to write a file's data to the disk.
 func startWriteback(*os.File) {}

@@ -33,8 +33,8 @@ func parseFormat(name string) pb.Format {
 }
 
 // Prepare chooses w.Format for a new job, and records in spec which format the job must produce. Call it
-// before the job is submitted. functions is used to find out whether a stage's Go function returns
-// records or text.
+// before the job is submitted. If the last stage is a Go function, Prepare looks it up in the registry
+// to learn whether it returns records or text.
 func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	if spec.GetSink().GetFiles() != nil {
 		return w.prepareFolder(spec)
@@ -59,7 +59,7 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	case records:
 		w.Format = CSV
 	default:
-		return nil // the program's bytes pass unchanged
+		return nil // no format is needed: the last stage's output is copied unchanged
 	}
 	SetJobFormat(spec, w.formatToProduce(last))
 	return nil
@@ -102,8 +102,8 @@ func SetJobFormat(spec *pb.JobSpec, format pb.Format) {
 	spec.Sink.Format = format
 }
 
-// formatToProduce returns the format in which the job must deliver its result. It is Arrow if the
-// client has to encode the records itself.
+// formatToProduce returns the format in which the job must deliver its result. That format is Arrow if
+// the client has to encode the records itself. last is the job's last stage.
 func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
 	// Workers can write CSV only with commas, and only if the columns are known in advance. In other
 	// cases the client writes the CSV.

@@ -15,11 +15,11 @@ import (
 type Terminal struct {
 	// Width is the terminal's width in characters.
 	Width int
-	// Untrusted reports whether control characters in a job's result must be replaced, so that they
-	// can't control the terminal. It may be nil.
+	// Untrusted reports whether control characters in a job's result must be replaced, so that the
+	// result can't send commands to the terminal. Untrusted may be nil.
 	Untrusted func(*pb.Job) bool
 	// BeforeResult is called before the first byte of a result is written, so that the caller can erase
-	// its progress line. It may be nil.
+	// its progress line. BeforeResult may be nil.
 	BeforeResult func()
 }
 
@@ -42,7 +42,7 @@ type Writer struct {
 // destination is a pipe or a file.
 func New(to io.Writer, terminal *Terminal) *Writer { return &Writer{to: to, terminal: terminal} }
 
-// Guard tells the Writer which job the following data comes from. If the output is a terminal and
+// Guard tells the Writer which job produced the data of the next writes. If the output is a terminal and
 // Terminal.Untrusted reports true for the job, Write replaces control characters with question marks.
 func (w *Writer) Guard(job *pb.Job) {
 	w.filter = w.terminal != nil && w.terminal.Untrusted != nil && w.terminal.Untrusted(job)

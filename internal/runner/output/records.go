@@ -45,7 +45,7 @@ func (w *Writer) writeArrow(result *api.Result, as string) error {
 			return err
 		}
 	}
-	if records.encoder == nil { // an empty result still has a header
+	if records.encoder == nil { // the result has no records, but its column names are still written
 		if err := records.start(format.SchemaOf(result.Header().GetColumns())); err != nil {
 			return err
 		}

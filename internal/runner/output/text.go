@@ -46,8 +46,8 @@ func (h *headerWriter) writeHeader() error {
 }
 
 // concatenate writes the outputs of a job's batches one after the other. If an output is text without a
-// final newline, it adds one before the next output, so that two lines don't merge. Binary outputs stay
-// unchanged.
+// final newline, concatenate adds a newline before the next output, so that two lines don't merge.
+// Binary outputs stay unchanged.
 func concatenate(outputs iter.Seq2[io.Reader, error], to io.Writer) error {
 	w, buffer := &separator{to: to}, make([]byte, 256<<10)
 	for output, err := range outputs {
@@ -62,7 +62,8 @@ func concatenate(outputs iter.Seq2[io.Reader, error], to io.Writer) error {
 	return nil
 }
 
-// tailBytes is how many bytes at the end of an output are examined to decide whether it is text.
+// tailBytes is how many bytes at the end of a batch's output are examined to decide whether the output
+// is text.
 const tailBytes = 512
 
 // separator is a writer that inserts a newline between two batches' outputs, if the first is text

@@ -10,9 +10,9 @@
 //	2    invalid command line, job file or setting
 //	130  interrupted (143 for SIGTERM); a second signal exits immediately
 //
-// If the reader of a result closes the pipe, as in `millrace run … | head`, the job is cancelled
-// and the status is 0. Interrupting `submit --wait` or `watch` leaves the job running. The first
-// signal drains a worker, and the second one stops it.
+// If the reader of a result closes the pipe, as in `millrace run … | head`, the job is cancelled and
+// the status is 0. Interrupting `submit --wait` or `watch` leaves the job running. A worker finishes
+// its running batches after the first signal, and stops at once after the second.
 package cli
 
 import (
@@ -72,7 +72,7 @@ type app struct {
 	settings   []settings.Setting // each setting's value, and where that value came from
 	file       *settings.File     // the parsed config file; nil if there is none
 
-	// drains is set by the worker command, which finishes its running batches after the first SIGINT
+	// drains is true in `millrace worker`, which finishes its running batches after the first SIGINT
 	// or SIGTERM. The second signal then cancels stopNow, and the third exits the process.
 	drains  atomic.Bool
 	stopNow context.Context // cancelled when a draining worker must stop immediately
@@ -114,23 +114,23 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	defer stop()
 	root := a.root()
 	defer func() { a.flushTraces() }()
-	help := output.New(a.stdout, nil) // remembers errors in writing the help, which cobra ignores
+	help := output.New(a.stdout, nil) // records write errors, which cobra ignores when it prints the help
 	root.SetOut(help)
 	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
 	return a.report(a.endEvents(ctx, cmd, cmp.Or(err, help.Err())))
 }
 
-// duplicateWindow is the time within which two signals count as one. The timeout(1) command sends its
-// signal twice: to the process, and then to the process group.
+// duplicateWindow is how long after the first SIGINT or SIGTERM a further signal is ignored. The
+// timeout(1) command sends its signal twice: to the process, and then to the process group.
 const duplicateWindow = 20 * time.Millisecond
 
 // untilSignal returns a context that is cancelled by the first SIGINT or SIGTERM. The second signal
 // exits the process. If a.drains is set, the second signal cancels a.stopNow instead, and the third
 // exits.
 //
-// It also catches SIGPIPE, so that a write to a closed pipe returns an error. Ignoring SIGPIPE would
-// have the same effect, but child processes would then ignore it too.
+// untilSignal also catches SIGPIPE, so that a write to a closed pipe returns an error. Ignoring
+// SIGPIPE would have the same effect, but child processes would then ignore the signal too.
 func (a *app) untilSignal() (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	stopNow, stop := context.WithCancelCause(context.Background())
@@ -179,7 +179,7 @@ func (i interrupted) status() int {
 	return statusFailed
 }
 
-// report prints an error, and returns the exit status.
+// report prints err to standard error, and returns the process's exit status for err.
 func (a *app) report(err error) int {
 	if err == nil {
 		return statusDone
@@ -248,7 +248,7 @@ Exit statuses:
 		Args: rootArgs,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			if cmd.Name() == cobra.ShellCompRequestCmd {
-				return nil // this is shell completion; fetchNames loads the settings later
+				return nil // tab completion is running; fetchNames loads the settings later
 			}
 			a.command = cmd.CommandPath()
 			if err := a.loadSettings(cmd); err != nil {
@@ -278,11 +278,12 @@ Exit statuses:
 	return root
 }
 
-// flagsOfOtherTools maps a flag that people type from habit to the flag that does the same here.
+// flagsOfOtherTools maps a flag that users know from other tools, such as -j, to the Millrace flag
+// that does the same, such as --slots.
 var flagsOfOtherTools = map[string]string{"j": "slots", "jobs": "slots", "o": "json", "output": "json", "server": "join"}
 
-// suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" for
-// other errors, and if cmd has no flag with a similar name.
+// suggestFlag returns a "did you mean" suffix if err is about an unknown flag. It returns "" for other
+// errors, or if cmd has no flag to suggest.
 func suggestFlag(cmd *cobra.Command, err error) string {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
@@ -330,8 +331,8 @@ func (a *app) addRootFlags(root *cobra.Command) {
 	complete(root, "log-format", logFormats...)
 }
 
-// rootArgs rejects an unknown command, and suggests a command with a similar name. If the argument is
-// the name of a job file, it suggests `millrace run` instead.
+// rootArgs rejects an unknown command in args[0], and suggests a command with a similar name. If
+// args[0] names a job file, the error suggests `millrace run` instead.
 func rootArgs(cmd *cobra.Command, args []string) error {
 	switch {
 	case len(args) == 0:

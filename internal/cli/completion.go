@@ -23,9 +23,9 @@ const (
 	maxCompletions = 200
 )
 
-// shellSafe matches the names that are safe to offer in tab completion. Names are untrusted: a worker
-// chooses its own, for example. Bash inserts the common prefix of several names without quoting it,
-// and evaluates the line at the next Tab, so a name with shell syntax could run a command.
+// shellSafe matches the names that are safe to offer in tab completion. Names are untrusted: for
+// example, a worker chooses its own name. Bash inserts the common prefix of several names without
+// quotes, and evaluates the line at the next Tab. So a name with shell syntax could run a command.
 var shellSafe = regexp.MustCompile(`^[\pL\pN][\pL\pN._@:+-]*$`)
 
 // nameSource asks a coordinator for the candidates of tab completion, such as job IDs or worker
@@ -76,9 +76,9 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 	}
 }
 
-// completeNames returns the names from source that start with the typed text. It leaves out names
-// that are already in args, and names that don't match shellSafe. Errors are ignored, because
-// printing one would garble the line that the user is typing.
+// completeNames calls source to get candidates for tab completion, and returns those that start with
+// the typed text. It leaves out names that are already in args, and names that don't match shellSafe.
+// Errors are ignored, because printing one would garble the line that the user is typing.
 func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
 	const directive = cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveKeepOrder
 	names, err := a.fetchNames(cmd, source)
@@ -92,13 +92,13 @@ func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string
 	return names[:min(len(names), maxCompletions)], directive
 }
 
-// fetchNames connects to a coordinator, and returns the names that source gets from it. It loads
-// cmd's settings first, so it reaches the same coordinator as running cmd would.
+// fetchNames connects to a coordinator, and calls source to get candidates for tab completion. It
+// first loads cmd's settings, so that completion and cmd use the same coordinator.
 func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Completion, error) {
 	if err := a.loadSettings(cmd); err != nil {
 		return nil, err
 	}
-	a.level = slog.LevelError // hide any warnings from renewing the login's certificate
+	a.level = slog.LevelError // hide warnings from renewing the certificate from `millrace login`
 	ctx, cancel := context.WithTimeout(cmd.Context(), completeWithin)
 	defer cancel()
 	conn, err := a.connect(ctx, clientOptionsOf(cmd))
@@ -139,8 +139,8 @@ func bannedNames(ctx context.Context, conn *connection) ([]cobra.Completion, err
 	return names, err
 }
 
-// described returns a candidate for tab completion with its description. Both texts may come from
-// other users, so it replaces control characters.
+// described returns a candidate for tab completion with its description. It replaces control
+// characters in name and description, because both may come from other users.
 func described(name, description string) cobra.Completion {
 	return cobra.CompletionWithDesc(view.Plain(name), view.Plain(strings.TrimSpace(description)))
 }

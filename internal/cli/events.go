@@ -19,15 +19,15 @@ import (
 )
 
 // eventLog writes a job's events to the file that --events names. The last line is always an end
-// event, which holds the outcome. The app owns the eventLog, so that it can write that line even if
-// the command fails before the job starts or after the job ends.
+// event, which holds the outcome. The eventLog lasts as long as the command, so the end event is
+// written even if the command fails before the job starts or after the job ends.
 type eventLog struct {
 	path   string // empty without --events
-	opened bool   // openEvents was called, even if it failed
+	opened bool   // true once openEvents was called, even if opening the file failed
 
 	mu      sync.Mutex
 	file    *flagFile   // nil before openEvents, and again after the end event
-	summary *pb.Summary // the end event's content; holds the latest progress until the job ends
+	summary *pb.Summary // the end event's content; until the job ends, the job's latest status
 	err     error       // the first write error; after it, only the end event is written
 }
 
@@ -47,12 +47,12 @@ func (a *app) openEvents(ctx context.Context, files commandFiles) error {
 	return err
 }
 
-// endEvents writes the last event to the --events file, after cmd has finished with the error err. It
+// endEvents writes the last event to the --events file. err is the error that cmd returned. endEvents
 // returns err or, if err is nil, any error from writing the events.
 func (a *app) endEvents(ctx context.Context, cmd *cobra.Command, err error) error {
 	if err != nil && a.events.path != "" {
-		// The command may have failed before it parsed the job. Treat every argument as an input
-		// file, so that the events can't overwrite one.
+		// The command may have failed before it parsed the job. Treat every argument as an input file,
+		// so that --events can't overwrite an input.
 		files := commandFiles{&pb.JobSpec{Source: &pb.Source{Files: cmd.Flags().Args()}}, map[string]string{}}
 		for _, name := range []string{eventsFlag, statsFlag, deadLettersFlag, outputFlag} {
 			if flag := cmd.Flags().Lookup(name); flag != nil {
@@ -67,8 +67,8 @@ func (a *app) endEvents(ctx context.Context, cmd *cobra.Command, err error) erro
 	return err
 }
 
-// write appends an event to the file as one line of JSON. An end event is only saved in l.summary:
-// the method end writes it later, with the command's final error.
+// write appends an event to the --events file as one line of JSON. An end event is only saved in
+// l.summary, because l.end writes that event later, with the command's final error.
 func (l *eventLog) write(event *pb.Event) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -114,20 +114,21 @@ func (l *eventLog) endBeforeExit(signal interrupted) {
 }
 
 // withError returns a copy of summary with its error fields set from err. A nil summary counts as
-// empty. The fields stay unchanged if err is nil, or holds only an exit status.
+// empty. The fields stay unchanged if err is nil, or is an exitError without a message.
 func withError(summary *pb.Summary, err error) *pb.Summary {
 	summary = proto.CloneOf(cmp.Or(summary, &pb.Summary{}))
 	exit, hasStatus := errors.AsType[*exitError](err)
 	switch {
 	case err == nil || hasStatus && exit.err == nil:
 	case !hasStatus && summary.GetJob() == nil, hasStatus && exit.status == statusUsage:
-		// The command line was invalid. Cobra reports that with a plain error, before a job exists.
+		// The command line, job file or a setting was invalid. Cobra's own errors, such as an unknown
+		// command, have no exit status and occur before a job exists.
 		runner.SetError(summary, api.Invalid, err)
 	case hasStatus && exit.status > statusSignal:
 		runner.SetError(summary, api.Cancelled, err)
 	default:
-		// Keep the summary's error code if it has one: err may have lost its code when it was
-		// reworded.
+		// Keep the summary's error code if there is one. err may be a reworded error that no longer
+		// carries the original code.
 		code := summary.GetErrorCode()
 		runner.SetError(summary, api.CodeOf(err), err)
 		summary.ErrorCode = cmp.Or(code, summary.GetErrorCode())

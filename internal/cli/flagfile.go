@@ -23,9 +23,9 @@ import (
 	"github.com/millrace/millrace/internal/runner"
 )
 
-// The code in this file keeps flags such as --stats and --events from overwriting the user's data.
-// The mistake is easy to make: --stats looks like an on/off flag, but in `--stats *.csv` it takes the
-// first input file as its value.
+// The code in this file keeps flags such as --stats and --events from overwriting the user's data. For
+// example, --stats looks like an on/off flag, but in `--stats *.csv` the flag takes the first input
+// file as the path to write.
 
 // commandFiles lists the files that one command reads and writes.
 type commandFiles struct {
@@ -37,7 +37,8 @@ type commandFiles struct {
 // file's content. An empty file can always be overwritten.
 type contentRule struct {
 	replaceable func(io.Reader) bool
-	// refusal completes the message "FILE already exists ...".
+	// refusal is the end of the error message "FILE already exists ...", which the user gets if
+	// replaceable returns false.
 	refusal string
 }
 
@@ -45,11 +46,11 @@ type contentRule struct {
 // old content until the first write.
 type flagFile struct {
 	file    *os.File
-	created bool // the file didn't exist before
+	created bool // this command created the file
 	stale   bool // nothing was written yet, and the first write must truncate the file
 }
 
-// openFlagFile opens the file that a flag names, for writing. It returns nil if the flag is not set.
+// openFlagFile opens the output file of a flag such as --stats. It returns nil if the flag is not set.
 // It fails if the job reads the file, if another flag names the same file, or if rule forbids
 // overwriting the file's content.
 func (a *app) openFlagFile(ctx context.Context, files commandFiles, flag string, rule contentRule) (*flagFile, error) {
@@ -102,8 +103,8 @@ func descriptorOf(path string) (int, bool) {
 }
 
 // inheritedFile returns a duplicate of fd, a file descriptor inherited from the parent process.
-// Opening /dev/fd/N by its path instead would fail for a socket, and would lose the offset in a
-// regular file.
+// Opening the path /dev/fd/N instead would fail for a socket, and would lose a regular file's current
+// offset.
 func inheritedFile(fd int, path string) (*os.File, error) {
 	// Accept only inherited descriptors. They never have FD_CLOEXEC set, whereas the descriptors that
 	// Go opens always do.
@@ -120,8 +121,8 @@ func inheritedFile(fd int, path string) (*os.File, error) {
 	return os.NewFile(uintptr(duplicate), path), nil
 }
 
-// checkOutputPath returns an error if the file that flag names is also an input of the job, or the
-// output of another flag.
+// checkOutputPath returns an error if the output file of the given flag is also an input of the job,
+// or the output of another flag.
 func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag string) error {
 	path := files.outputs[flag]
 	info, err := os.Stat(path)
@@ -173,13 +174,12 @@ func (rule contentRule) allows(path string) bool {
 	return rule.replaceable(file)
 }
 
-// maxMessageJSON is the maximum number of bytes that earlierOutput reads to decode a file's first
-// JSON message. It leaves room for the largest message: a dead letter whose 1 MiB record needs
-// escaping throughout.
+// maxMessageJSON is the maximum number of bytes that earlierOutput reads to decode a file's first JSON
+// message. The largest message fits: a dead letter with a 1 MiB record in which every byte is escaped.
 const maxMessageJSON = 16 << 20
 
-// earlierOutput returns a contentRule that lets a flag overwrite its own output from an earlier run.
-// It recognizes that output by the first JSON value, which must be a message of type M.
+// earlierOutput returns a contentRule that lets a flag such as --stats overwrite the file that the
+// flag wrote in an earlier run. Such a file starts with a JSON value that is a message of type M.
 //
 // isComplete checks that the message has its essential fields, because {} is valid for every type.
 // name is what the error message calls the output, such as "statistics".
@@ -213,8 +213,8 @@ func (f *flagFile) Write(p []byte) (int, error) {
 	return f.file.Write(p)
 }
 
-// Close closes the file. If this command created the file and never wrote to it, Close also removes
-// it. f may be nil.
+// Close closes the file. It also removes the file if this command created it and never wrote to it. f
+// may be nil.
 func (f *flagFile) Close() error {
 	if f == nil {
 		return nil

@@ -88,8 +88,9 @@ var commonCommands = []string{
 	"run", "check", "coordinator", "worker", "submit", "list", "get", "watch", "result", "logs", "retry", "cancel", "workers", "top",
 }
 
-// addShortHelp makes -h print a short help for every command whose full help is long. Cobra treats -h
-// and --help as the same flag, so the raw arguments are searched to tell them apart.
+// addShortHelp makes -h print a short help for every command whose full help has more than
+// maxShortHelp lines. Cobra treats -h and --help as the same flag, so the help function looks for
+// "--help" in the raw arguments.
 func addShortHelp(root *cobra.Command) {
 	full := root.HelpFunc()
 	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
@@ -102,8 +103,8 @@ func addShortHelp(root *cobra.Command) {
 	})
 }
 
-// shortHelp returns the text for -h: the usage, the examples that fit in maxShortHelp lines, and the
-// common flags. For the root command, it lists the common commands instead of flags.
+// shortHelp returns the text for -h: the usage line, the examples that fit in maxShortHelp lines, and
+// cmd's most used flags. For the root command, the text lists commonCommands instead of flags.
 func shortHelp(cmd *cobra.Command) string {
 	var line, tail string
 	if cmd.HasParent() {

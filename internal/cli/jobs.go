@@ -21,8 +21,8 @@ func (a *app) jobCommand(use, short, long, example string, action jobAction) *co
 	})
 }
 
-// eachJob applies an action to every job, even after an error. It returns all errors, with the
-// highest of their exit statuses.
+// eachJob calls action for each job ID, and continues after an error. It returns the errors joined
+// into one, with the highest of their exit statuses.
 func eachJob(ctx context.Context, conn *connection, ids []string, action jobAction) error {
 	var errs []error
 	status := statusFailed
@@ -41,8 +41,8 @@ func eachJob(ctx context.Context, conn *connection, ids []string, action jobActi
 	return &exitError{status, errors.Join(errs...)}
 }
 
-// printJobState prints a job's ID and state, or returns err if it is not nil. Its parameters match
-// the results of calls such as conn.Pause, so it can wrap them directly.
+// printJobState prints a job's ID and state. If err is not nil, it only returns err, so that callers
+// can write a.printJobState(conn.Pause(ctx, id)).
 func (a *app) printJobState(job *pb.Job, err error) error {
 	switch {
 	case err != nil:

@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
-// logName is the flag that sets the log level.
+// logName is the name of the flag that sets the log level.
 const logName = "log"
 
 // The values of --log and --log-format.

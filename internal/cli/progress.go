@@ -28,8 +28,8 @@ const (
 	// minBarWidth is the width to which the bar may shrink to make room for the statistics next to
 	// it.
 	minBarWidth = 12
-	// minRoomForBar is the minimum free width for reserving space for the bar. On a narrower line,
-	// the statistics may use all of the width.
+	// minRoomForBar is the free width that a line needs before minBarWidth is reserved for the bar.
+	// With less free width, the statistics next to the bar may use all of it.
 	minRoomForBar = 40
 )
 
@@ -38,8 +38,8 @@ const (
 type progressBar struct {
 	to      *os.File
 	enabled bool
-	// status is what the bar displays. It is atomic because the goroutine that draws the bar reads
-	// it, and that goroutine must never wait for mu.
+	// status is what the bar displays. The field is atomic, because the goroutine that draws the bar
+	// reads the field and must never wait for mu.
 	status atomic.Pointer[barStatus]
 
 	mu      sync.Mutex
@@ -53,13 +53,13 @@ type progressBar struct {
 type barStatus struct {
 	job        *pb.Job
 	activity   *pb.Activity // a step such as an upload, shown instead of the job's progress; may be nil
-	since      time.Time    // when activity started or, if it is nil, when job was last updated
+	since      time.Time    // when activity started; if activity is nil, when job was last updated
 	cancelling bool
 	waiting    string // why the job is waiting; empty if it isn't
 }
 
-// newProgressBar returns a progress bar that draws on the given file. The bar stays hidden if wanted
-// is false or the file is not a terminal.
+// newProgressBar returns a progress bar that draws on the given file. The bar stays hidden if the
+// argument wanted is false, or if the file is not a terminal.
 func newProgressBar(to *os.File, wanted bool) *progressBar {
 	p := &progressBar{to: to, enabled: wanted && term.IsTerminal(int(to.Fd()))}
 	p.status.Store(&barStatus{})
@@ -92,8 +92,8 @@ func (p *progressBar) setWaiting(reasons string) {
 	p.update(func(s *barStatus) { s.waiting = reasons })
 }
 
-// update applies change to the bar's status. The first call starts the timer that shows the bar after
-// barDelay.
+// update calls change to modify the bar's status. The first update starts a timer that shows the bar
+// after barDelay.
 func (p *progressBar) update(change func(*barStatus)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -120,8 +120,8 @@ func (p *progressBar) show() {
 	p.advance()
 }
 
-// advance sets the bar to the current progress, if the bar is visible. It adds 1 to the total,
-// because the mpb library removes a bar that reaches its total, and only stop should do that.
+// advance sets the bar to the current progress, if the bar is visible. It adds 1 to the total, because
+// the mpb library removes a bar that reaches its total. The bar must stay until p.stop is called.
 func (p *progressBar) advance() {
 	if p.bar != nil {
 		done, total := p.status.Load().position()
@@ -155,8 +155,8 @@ func (p *progressBar) Write(text []byte) (int, error) {
 	return p.to.Write(text)
 }
 
-// position returns the amount of work that is done, and the total amount. It measures the current
-// activity, such as an upload, if there is one, and otherwise the job.
+// position returns the amount of work that is done, and the total amount. During an activity such as
+// an upload, both are the activity's bytes. Otherwise they measure the job's progress.
 func (s *barStatus) position() (done, total int64) {
 	if s.activity != nil {
 		return min(s.activity.GetBytesDone(), s.activity.GetBytesTotal()), s.activity.GetBytesTotal()
@@ -191,8 +191,8 @@ func (s *barStatus) headline() string {
 	return fmt.Sprintf("%3d%%", 100*done/total)
 }
 
-// figures returns the statistics to the right of the bar, such as the speed and the time left. It
-// drops the least important ones until the text fits the available width, room.
+// figures returns the statistics to the right of the bar, such as the speed and the time left. room is
+// the available width. The least important statistics are dropped until the text fits.
 func (s *barStatus) figures(room int, now time.Time) string {
 	var parts []string
 	switch {
@@ -207,7 +207,7 @@ func (s *barStatus) figures(room int, now time.Time) string {
 		room -= minBarWidth + 2
 	}
 	for len(parts) > 1 && len(strings.Join(parts, "  ")) > room-1 {
-		parts = slices.Delete(parts, len(parts)-2, len(parts)-1) // drop the second to last; the last is the time, which stays
+		parts = slices.Delete(parts, len(parts)-2, len(parts)-1) // drop the second to last part; keep the last, which shows the time
 	}
 	text := strings.Join(parts, "  ")
 	if s.waiting != "" {

@@ -31,7 +31,8 @@ const (
 	eventsFlag      = "events"
 )
 
-// reportOptions are the flags that say how a command reports on a job, and where its result goes.
+// reportOptions are the flags that say how a command reports on a job, and where the job's result
+// goes.
 type reportOptions struct {
 	quiet       bool
 	allowBad    bool
@@ -67,7 +68,8 @@ func addFormatFlag(cmd *cobra.Command, format *string) {
 	complete(cmd, "output-format", formats...)
 }
 
-// The rules that let --stats and --dead-letters overwrite a file that they wrote in an earlier run.
+// These rules let --stats and --dead-letters overwrite a file that the same flag wrote in an earlier
+// run.
 var (
 	statsRule       = earlierOutput("statistics", func(s *pb.Summary) bool { return s.GetJob().GetId() != "" })
 	deadLettersRule = earlierOutput("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
@@ -80,9 +82,9 @@ type reporter struct {
 	app     *app
 	options *reportOptions
 	conn    *connection // the connection to the cluster; nil if the job runs in this process
-	spec    *pb.JobSpec // the new job; nil if an earlier command submitted the job
+	spec    *pb.JobSpec // the job that this command submits; nil if an earlier command submitted it
 
-	out         *output.Writer // receives the job's result; nil if the command doesn't fetch it
+	out         *output.Writer // receives the job's result; nil if the command doesn't fetch the result
 	stats       *flagFile
 	deadLetters *flagFile
 	lettersErr  error // the first error from writing to deadLetters
@@ -95,7 +97,7 @@ type reporter struct {
 }
 
 // newReporter creates a reporter, and opens the files that --events, --stats and --dead-letters name.
-// Opening them now reveals a wrong path before the job starts. The caller must close the reporter.
+// A wrong path therefore fails before the job starts. The caller must close the reporter.
 func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpec, o *reportOptions) (*reporter, error) {
 	r := &reporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
 	r.bar = newProgressBar(a.stderr, !o.quiet && !o.explain)
@@ -134,9 +136,9 @@ func (r *reporter) openOutput() (err error) {
 	return r.withStatus(r.out.Prepare(r.spec, r.app.functions))
 }
 
-// newOutput returns a writer that prints a job's data to the given file. If the file is a terminal
-// and the job belongs to another user, the writer replaces control characters. conn and
-// beforeResult may be nil.
+// newOutput returns a writer that prints a job's data to the given file. If the file is a terminal,
+// the writer calls beforeResult before it prints a result, and replaces control characters in the data
+// of another user's job. conn and beforeResult may be nil.
 func newOutput(to *os.File, conn *connection, beforeResult func()) *output.Writer {
 	if !term.IsTerminal(int(to.Fd())) {
 		return output.New(to, nil)
@@ -167,7 +169,7 @@ func (r *reporter) runnerOptions() runner.Options {
 }
 
 // showsWaiting reports whether to tell the user why the job is waiting. --quiet hides the reasons,
-// except for a streaming job, which could otherwise wait forever without explanation.
+// unless the job has --follow: such a job could wait forever without explanation.
 func (r *reporter) showsWaiting() bool { return !r.options.quiet || r.spec.GetFollow() != nil }
 
 // note prints a message for the user, and records it in the --events file. If hint is true, --quiet
@@ -178,7 +180,8 @@ func (r *reporter) note(text string, hint bool) {
 	}
 }
 
-// handle processes one event.
+// handle writes an event to the --events file. Depending on the event's kind, it also updates the
+// progress bar, prints a note, writes a dead letter or saves the job's summary.
 func (r *reporter) handle(event *pb.Event) {
 	r.app.events.write(event)
 	switch e := event.GetKind().(type) {
@@ -204,7 +207,7 @@ func (r *reporter) handle(event *pb.Event) {
 }
 
 // showWaiting shows text, the reason why the job is waiting, in the progress bar. If the bar is
-// disabled, it prints a line whenever the reason changes.
+// disabled and r.showsWaiting is true, each new reason is printed as a line instead.
 func (r *reporter) showWaiting(text string) {
 	r.bar.setWaiting(text)
 	isNew := text != "" && view.WithoutDurations(text) != view.WithoutDurations(r.waitText)
@@ -213,9 +216,9 @@ func (r *reporter) showWaiting(text string) {
 	}
 }
 
-// finish completes a command after package runner has returned err. It writes the --stats and
-// --dead-letters files and, if the job has ended, calls print to show the outcome. It returns the
-// error that sets the command's exit status.
+// finish completes a command. err is the error from running the job with package runner. finish writes
+// the --stats and --dead-letters files and, if the job has ended, calls print to show the outcome. The
+// returned error sets the command's exit status.
 func (r *reporter) finish(err error, print func() error) error {
 	if isClosedPipe(err) { // the next program in the pipeline, such as head, has read enough
 		return r.writeFiles(nil)
@@ -257,7 +260,7 @@ func (r *reporter) withStatus(err error) error {
 // statistics record it as the job's error.
 func (r *reporter) writeFiles(jobErr error) error {
 	if r.deadLetters != nil && r.followedToEnd() && r.lettersErr == nil {
-		r.lettersErr = r.deadLetters.discardOld() // without dead letters, the file becomes empty
+		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
 	}
 	if r.lettersErr != nil {
 		return failed(fmt.Errorf("write the dead letters: %w", r.lettersErr))
@@ -270,9 +273,9 @@ func (r *reporter) writeFiles(jobErr error) error {
 	return nil
 }
 
-// hasBadRecords reports whether the command must fail because the job set bad records aside. It is
-// always false with --allow-bad. After `millrace retry` has rerun bad records, it counts only the
-// records that failed again.
+// hasBadRecords reports whether the command must fail because the job skipped bad records. It is
+// always false with --allow-bad. If `millrace retry` has rerun bad records, only the records that
+// failed again count.
 func (r *reporter) hasBadRecords() bool {
 	bad := r.summary.GetJob().GetStats().GetCounters().GetRecordsSkipped()
 	if retry := r.summary.GetRetry(); retry.GetRecords() > 0 {
@@ -281,7 +284,8 @@ func (r *reporter) hasBadRecords() bool {
 	return bad > 0 && !r.options.allowBad
 }
 
-// printOutcome prints the plan that --explain asked for, or else the job's problems and its summary.
+// printOutcome prints the job's plan if --explain is set. Otherwise it prints the job's failure and
+// bad records, if any, and then the job's summary.
 func (r *reporter) printOutcome() error {
 	if explanation := r.summary.GetExplanation(); explanation != nil {
 		return r.app.printPlan(explanation, r.summary.GetJob())

@@ -14,7 +14,7 @@ import (
 // gossipProfiles are the values of --gossip-profile.
 var gossipProfiles = []string{"local", "lan", "wan"}
 
-// addTLSFlags adds the flags for a certificate, its key and its authority.
+// addTLSFlags adds --tls-cert, --tls-key and --tls-ca.
 func addTLSFlags(f settings.Flags, files *identity.Files) {
 	f.Text(&files.Cert, "tls-cert", "file", "", "this process's certificate for mutual TLS, in PEM")
 	f.Text(&files.Key, "tls-key", "file", "", "the private key of --tls-cert")
@@ -25,8 +25,8 @@ func addPKIFlag(f settings.Flags, folder *string) {
 	f.Text(folder, "pki", "folder", "", "the key folder from millrace certs; a client uses its operator certificate")
 }
 
-// usePKI sets each empty path in files to the given role's file in folder. The folder is the value of
-// --pki, and was created by `millrace certs`.
+// usePKI fills the empty paths in files with the role's certificate, the role's key and the CA
+// certificate. These are in the --pki folder, which `millrace certs` creates.
 func usePKI(folder string, role identity.Role, files *identity.Files) error {
 	in := mtls.FilesIn(folder, string(role))
 	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}

@@ -15,8 +15,8 @@ func addMonitoringFlags(f settings.Flags, at *telemetry.Addresses) {
 	f.Text(&at.Profiles, "pprof", "host:port", "", "serve Go profiles at /debug/pprof/ on this address")
 }
 
-// sendTraces starts exporting OpenTelemetry traces, if environment variables name a collector for
-// them.
+// sendTraces starts exporting OpenTelemetry traces, if the OTEL_ environment variables name a
+// collector.
 func (a *app) sendTraces() (err error) {
 	flush, err := telemetry.SendTraces(strings.ReplaceAll(a.command, " ", "-"), Version, a.logger(a.stderr))
 	if err != nil {

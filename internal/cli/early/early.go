@@ -1,6 +1,6 @@
 // Package early makes `millrace run` start faster. It delays the first garbage collection, and opens
-// DuckDB while Go is still initializing other packages. It has few imports, so that Go initializes it
-// early.
+// DuckDB while Go is still initializing other packages. The package has few imports, so that Go
+// initializes it before most others.
 package early
 
 import (
@@ -12,7 +12,7 @@ import (
 // These are values of GOGC: the growth of the heap, in percent, that starts a garbage collection.
 const (
 	// firstGC applies until the first garbage collection. Go scales its minimum heap of 4 MiB by
-	// GOGC/100, so that collection starts at 32 MiB.
+	// GOGC/100, so the first collection starts at 32 MiB.
 	firstGC = 800
 	// runGC applies after the first garbage collection. With Go's default of 100, a job with small
 	// batches would spend a tenth of its time on garbage collection, and a stream's results would be

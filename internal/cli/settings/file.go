@@ -73,8 +73,8 @@ func readAtMost(path string, limit int64) ([]byte, error) {
 	return data, err
 }
 
-// sectionsOf returns the names of the commands that have settings. Each may have a section in the
-// file.
+// sectionsOf returns the names of the commands that have settings. Each of these commands may have a
+// section in the config file.
 func sectionsOf(cmds []*cobra.Command) []string {
 	var names []string
 	for _, cmd := range cmds {
@@ -85,8 +85,8 @@ func sectionsOf(cmds []*cobra.Command) []string {
 	return names
 }
 
-// find returns a setting from the command's section or else from the top level. It returns nil if the
-// file doesn't set it.
+// find looks up a setting by name, first in the given section and then at the top level of the config
+// file. It returns nil if neither has the setting.
 func (f *File) find(section, name string) *field {
 	if f == nil {
 		return nil
@@ -97,8 +97,8 @@ func (f *File) find(section, name string) *field {
 	return f.fields[""][name]
 }
 
-// applyTo sets a flag to the value from the config file. If the flag is a list or a map, the value
-// replaces its earlier entries.
+// applyTo sets a flag to f's value from the config file. If the flag is a list or a map, the flag's
+// earlier entries are discarded.
 func (f *field) applyTo(flag *pflag.Flag) error {
 	v, ours := flag.Value.(*value)
 	switch {
@@ -115,8 +115,8 @@ func (f *field) applyTo(flag *pflag.Flag) error {
 	return nil
 }
 
-// check validates each setting in the file by applying it to the flag of the same name. It records
-// problems in f.faults.
+// check validates each setting in the config file by setting the flag of the same name in cmds.
+// Problems are recorded in f.faults.
 func (f *File) check(cmds []*cobra.Command) {
 	known := map[string]map[string]*pflag.Flag{"": {}}
 	for _, cmd := range cmds {

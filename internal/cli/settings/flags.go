@@ -16,10 +16,10 @@ import (
 
 // Flags adds settings to a command's flags. Each method takes a pointer to the variable that receives
 // the value, and the variable's initial value is the default. If the default is computed at run time
-// instead, pass a description such as "all cores" as defaultText.
+// instead, describe it in the argument defaultText, as in "all cores".
 type Flags struct{ *pflag.FlagSet }
 
-// value implements pflag.Value with functions.
+// value implements pflag.Value by calling the functions in its fields.
 type value struct {
 	kind  string
 	reset func() // empties a list or a map; nil for a single value
@@ -31,9 +31,9 @@ func (v *value) String() string     { return v.show() }
 func (v *value) Type() string       { return v.kind }
 func (v *value) Set(s string) error { return v.parse(s) }
 
-// Func returns a flag value that passes its text to parse. The help shows kind as the placeholder for
-// the value. Such a flag is read only from the command line, unless the caller makes it a setting with
-// Mark.
+// Func returns a pflag.Value that calls parse with the flag's argument. The help shows kind as the
+// placeholder for the argument. The flag is read only from the command line, unless the caller makes
+// it a setting with Mark.
 func Func(kind string, parse func(string) error) pflag.Value {
 	var text string
 	return &value{kind: kind, show: func() string { return text }, parse: func(s string) error {
@@ -45,7 +45,8 @@ func Func(kind string, parse func(string) error) pflag.Value {
 	}}
 }
 
-// add adds a setting of type T. The functions parse and show convert it from and to text.
+// add adds a setting of type T. The function parse converts text to a T, and show converts a T to
+// text.
 func add[T any](f Flags, to *T, name, kind, defaultText, usage string, parse func(string) (T, error), show func(T) string) *pflag.Flag {
 	v := &value{kind: kind, show: func() string { return show(*to) }}
 	v.parse = func(s string) error {
@@ -183,8 +184,8 @@ func (f Flags) List(to *[]string, name, kind, defaultText, usage string) {
 	flag.Value.(*value).reset = func() { given = false }
 }
 
-// Pairs adds a setting that is a map, given as NAME=VALUE pairs. If check is not nil, it validates
-// each pair.
+// Pairs adds a setting that is a map, given as NAME=VALUE pairs. The function check validates each
+// pair, and may be nil.
 func (f Flags) Pairs(to *map[string]string, name, kind, usage string, check func(name, value string) error) {
 	flag := add(f, to, name, kind, "", usage, func(s string) (map[string]string, error) {
 		texts, err := splitList(s)

@@ -58,9 +58,9 @@ func Variable(name string) string {
 // annotation is the key of the flag annotation that marks a setting.
 const annotation = "millrace_setting"
 
-// Mark makes a flag a setting, so that the environment and the config file can set it too. If the
-// default is computed at run time, defaultText describes it, as in "all cores". Otherwise defaultText is
-// empty.
+// Mark makes a flag a setting, so that the environment and the config file can set the flag too.
+// defaultText describes a default that is computed at run time, such as "all cores". For a fixed
+// default, defaultText is empty.
 func Mark(flag *pflag.Flag, defaultText string) {
 	if flag.Annotations == nil {
 		flag.Annotations = map[string][]string{}
@@ -131,8 +131,8 @@ func resolve(flag *pflag.Flag, section string, lookup func(string) (string, bool
 	return s, nil
 }
 
-// Path returns the path of the config file to read. That is the argument named, if it is not empty, and
-// otherwise the first of SearchPaths that exists. It returns "" if there is no config file.
+// Path returns the path of the config file to read. named is the path that the user gave. If named is
+// empty, Path returns the first of SearchPaths that exists, or "" if none exists.
 func Path(named string, lookup func(string) (string, bool)) string {
 	if named != "" {
 		return named

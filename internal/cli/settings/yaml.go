@@ -58,8 +58,8 @@ func (f *field) read(node ast.Node) bool {
 	return ok
 }
 
-// scalar returns the text of a YAML scalar. Numbers and booleans keep their original spelling, so that
-// the flag parses them as it would on the command line. It returns false for other nodes.
+// scalar returns the text of a YAML scalar, or false for other nodes. Numbers and booleans keep their
+// original spelling, so that they are parsed as on the command line.
 func scalar(node ast.Node) (string, bool) {
 	switch n := node.(type) {
 	case *ast.StringNode:

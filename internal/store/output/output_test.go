@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -203,4 +204,28 @@ func FuzzReader(f *testing.F) {
 			}
 		}
 	})
+}
+
+// A hostile worker can write a header with a valid checksum and any length.
+func TestRestAllocatesOnlyForBytesThatArrive(t *testing.T) {
+	forged := make([]byte, HeaderBytes)
+	header{left: MaxFrame, body: pieceBytes}.put(forged)
+	large := bytes.Repeat([]byte("0123456789"), trustedBytes/9)
+	r := NewReader(t.Context(), nil, "", bytes.NewReader(append(Append(nil, large), forged...)), 0)
+	next := func() ([]byte, error) {
+		if _, err := r.Frame(); err != nil {
+			t.Fatal(err)
+		}
+		return r.Rest(nil)
+	}
+	if got, err := next(); err != nil || !bytes.Equal(got, large) {
+		t.Fatalf("got %d of %d bytes, %v", len(got), len(large), err)
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	_, err := next()
+	runtime.ReadMemStats(&after)
+	if allocated := after.TotalAlloc - before.TotalAlloc; !errors.Is(err, store.ErrDamaged) || allocated > 2*trustedBytes {
+		t.Errorf("got %v, after allocating %d bytes", err, allocated)
+	}
 }

@@ -15,8 +15,12 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// readBuffer serves headers and small frames. It is small, so that most of a piece bypasses it.
-const readBuffer = 8 << 10
+const (
+	// readBuffer serves headers and small frames. It is small, so that most of a piece bypasses it.
+	readBuffer = 8 << 10
+	// trustedBytes is the most that a header alone can make a reader allocate.
+	trustedBytes = 16 << 20
+)
 
 // Reader reads concatenated outputs frame by frame. It verifies each piece before it returns any
 // of its bytes. It reads a damaged piece once more from the store, and then fails with a
@@ -120,21 +124,22 @@ func (r *Reader) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// Rest returns the unread part of the current frame, in buffer if it fits. The caller must first
-// check the frame's length, because a few compressed bytes can stand for a huge frame.
+// Rest returns the unread part of the current frame, in buffer if it fits. The memory for a large
+// frame grows with the bytes that arrive. The caller must still check the frame's length, because a
+// few compressed bytes can stand for a huge frame.
 func (r *Reader) Rest(buffer []byte) ([]byte, error) {
-	frame := resize(buffer, len(r.unread)+r.left)
-	if _, err := io.ReadFull(r, frame); err != nil {
-		return nil, err
+	frame, size := buffer[:0], len(r.unread)+r.left
+	for have := 0; have < size; have = len(frame) {
+		next := min(size, max(8*have, trustedBytes, cap(frame)))
+		if next > cap(frame) {
+			frame = append(make([]byte, 0, next), frame...)
+		}
+		frame = frame[:next]
+		if _, err := io.ReadFull(r, frame[have:]); err != nil {
+			return nil, err
+		}
 	}
 	return frame, nil
-}
-
-func resize(b []byte, n int) []byte {
-	if cap(b) < n {
-		return make([]byte, n)
-	}
-	return b[:n]
 }
 
 // readHeader reads the next piece's header. It returns io.EOF after the last output.
@@ -151,7 +156,8 @@ func (r *Reader) readHeader() error {
 }
 
 func (r *Reader) loadUnread() error {
-	r.content = resize(r.content, min(r.left, pieceBytes))
+	n := min(r.left, pieceBytes)
+	r.content = slices.Grow(r.content[:0], n)[:n]
 	r.unread = r.content
 	return r.load(r.content)
 }

@@ -119,6 +119,7 @@ func TestImportDirections(t *testing.T) {
 		engine:               {"coordinator", "worker"},
 		telemetry:            {"coordinator", "worker", engine, gossip, store},
 		"internal/connlimit": {"coordinator", "worker", engine, gossip, identity, store},
+		"internal/view":      {"coordinator", "worker", engine, store, "internal/runner"},
 		"api":                {"coordinator", "worker", engine, gossip, identity, telemetry},
 		gossip:               {"coordinator", "worker", engine, identity},
 		identity:             {"coordinator", "worker", engine, gossip},

@@ -5,16 +5,20 @@ package view
 
 import (
 	"fmt"
+	"strconv"
 	"strings"
 	"time"
 	"unicode"
 	"unicode/utf8"
-
-	"github.com/millrace/millrace/internal/engine/format"
 )
 
 // Grouped formats a number with thousands separators: 1,234,567.
-func Grouped(n int64) string { return format.Grouped(n) }
+func Grouped(n int64) string {
+	if -1000 < n && n < 1000 {
+		return strconv.FormatInt(n, 10)
+	}
+	return fmt.Sprintf("%s,%03d", Grouped(n/1000), max(n%1000, -(n%1000)))
+}
 
 // Count formats a number with its noun: 1 batch, 2 batches.
 func Count(n int64, one, many string) string {

@@ -106,7 +106,7 @@ func (t *table) Close() error {
 	}
 	l := t.layout(names)
 	lines := []string{l.rule("┌", "┬", "┐"), l.row(names, false), l.rule("├", "┼", "┤")}
-	count := Grouped(int64(t.rows)) + " rows"
+	count := grouped(t.rows) + " rows"
 	if t.rows == 1 {
 		count = "1 row"
 	}
@@ -124,12 +124,12 @@ func (t *table) Close() error {
 	return err
 }
 
-// Grouped writes a number with commas between its thousands.
-func Grouped(n int64) string {
-	if -1000 < n && n < 1000 {
-		return strconv.FormatInt(n, 10)
+// grouped writes a count with commas between its thousands.
+func grouped(n int) string {
+	if n < 1000 {
+		return strconv.Itoa(n)
 	}
-	return fmt.Sprintf("%s,%03d", Grouped(n/1000), max(n%1000, -(n%1000)))
+	return fmt.Sprintf("%s,%03d", grouped(n/1000), n%1000)
 }
 
 // layout lists the columns that are drawn.

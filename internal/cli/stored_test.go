@@ -3,6 +3,7 @@
 package cli
 
 import (
+	"bytes"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -18,13 +19,16 @@ func storedJob(more ...string) []string {
 	return append([]string{"run", "--store", "store", "--slots", "1", "--shell", "--command", program, "?.txt"}, more...)
 }
 
-// startedAndStored is like started, but also waits for the job's claim, because a batch can start
-// before the job is stored.
+// startedAndStored is like started, but also waits until the claim has the job's ID, because a
+// batch can start before that.
 func (w *world) startedAndStored(args []string) *exec.Cmd {
 	cmd, _, _ := w.started(args...)
 	for {
-		if claims, _ := filepath.Glob(filepath.Join(w.dir, "store", "runs", "*.claim")); len(claims) > 0 {
-			return cmd
+		claims, _ := filepath.Glob(filepath.Join(w.dir, "store", "runs", "*.claim"))
+		for _, name := range claims {
+			if text, err := os.ReadFile(name); err == nil && !bytes.Contains(text, []byte(`"Job":""`)) {
+				return cmd
+			}
 		}
 	}
 }
@@ -75,4 +79,25 @@ func TestRunLeavesARunningJobAlone(t *testing.T) {
 	first.Wait() // the error only reports the signal
 	w.write("again", "")
 	w.want(w.run("", storedJob("--key", "K")...), 0, "a\nb\n")
+}
+
+// The program signals millrace, so the signal can arrive before the submission has returned.
+func TestRunReplacesAJobThatWasStoppedAtItsStart(t *testing.T) {
+	w := newWorld(t, twoFiles)
+	for _, signal := range []string{"INT", "KILL", "INT", "KILL"} {
+		w.run("", "run", "--store", "store", "--key", "K", "--shell", "--command", "kill -"+signal+" $PPID; sleep 1000", "1.txt")
+		w.want(w.run("", "run", "--store", "store", "--key", "K", "--command", "cat", "1.txt"), 0, "a\n", "starting anew")
+	}
+}
+
+func TestRunLeavesAStreamAlone(t *testing.T) {
+	w := newWorld(t, twoFiles)
+	stream, _, stderr := w.started("run", "--store", "store", "--key", "K", "--follow", "--shell", "--command", hangs, "1.txt")
+	refused := func() {
+		w.want(w.run("", "run", "--store", "store", "--key", "K", "--command", "cat", "1.txt"), 2, "", `--key "K" belongs to a stream`)
+	}
+	refused()
+	stream.Process.Signal(syscall.SIGINT)
+	w.want(w.outcomeOf(stream, stream.Wait(), &bytes.Buffer{}, stderr), 130, "", "run the same command again")
+	refused()
 }

@@ -24,7 +24,8 @@ import (
 type claim struct {
 	Folder string // the job's folder in the store
 	Spec   string // the hash of the job's spec
-	Job    string // the job's ID
+	Job    string // the job's ID; empty until the job is submitted, and for a stream
+	Stream bool   // the job is a stream, whose checkpoint no other job may remove
 	Output string // the absolute path of the job's output folder, if it has one
 	// Host and Process identify the process that runs the job. Process is 0 after a clean exit.
 	Host    string
@@ -42,7 +43,7 @@ const maxClaimBytes = 64 << 10
 // longer running, makeClaim first removes that job from the store.
 func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string) (*claim, error) {
 	spec, err := deterministic.Marshal(r.spec)
-	c := &claim{Folder: folder, Spec: fmt.Sprintf("%x", sha256.Sum256(spec)), store: all}
+	c := &claim{Folder: folder, Spec: fmt.Sprintf("%x", sha256.Sum256(spec)), Stream: r.spec.GetFollow() != nil, store: all}
 	c.Host, _ = os.Hostname() // if the host name is unknown, mayBeRunning assumes that a claim's process still runs
 	if files := r.spec.GetSink().GetFiles(); files != nil && err == nil {
 		c.Output, err = filepath.Abs(files.GetFolder())
@@ -60,7 +61,12 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 	switch {
 	case err != nil:
 		return nil, err
-	case old == nil, old.Folder == c.Folder && old.Spec == c.Spec:
+	case old == nil:
+	case old.Stream && c.Stream: // a changed stream continues from the old one's checkpoint
+	case old.Stream:
+		return nil, invalid("--key %q belongs to a stream in this store: choose another --key", key)
+	case old.Folder == c.Folder && old.Spec == c.Spec:
+		c.Job = old.Job
 	case !old.mayBeRunning(c.Host):
 		r.notef("starting anew: the job or its input has changed since the last run")
 		err = old.removeJob(ctx)
@@ -70,7 +76,7 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 	default:
 		return nil, nil // another job may be using the output folder: run without a claim, and fail later if its files are there
 	}
-	if r.spec.GetFollow() != nil { // streams need no claim: a changed stream continues from the old checkpoint
+	if c.Stream && key == "" { // a stream claims only its key, because its output files are never removed
 		return nil, err
 	}
 	return c, err
@@ -102,12 +108,13 @@ func (c *claim) mayBeRunning(host string) bool {
 	return host == "" || host != c.Host || !errors.Is(syscall.Kill(c.Process, 0), syscall.ESRCH)
 }
 
-// hold records in the store that this process runs the job with the given ID.
+// hold records in the store that this process runs the job with the given ID. The ID is empty before
+// the job is submitted.
 func (c *claim) hold(ctx context.Context, job string) error {
-	if c == nil {
+	if c == nil || c.Process != 0 && c.Job == job {
 		return nil
 	}
-	c.Job, c.Process = job, os.Getpid()
+	c.Job, c.Process = cmp.Or(job, c.Job), os.Getpid()
 	return c.save(ctx)
 }
 
@@ -148,7 +155,7 @@ func (c *claim) removeJob(ctx context.Context) error {
 	if err := store.DeleteAll(ctx, c.store, c.Folder+"/"); err != nil {
 		return err
 	}
-	if c.Output != "" {
+	if c.Output != "" && c.Job != "" {
 		spec := &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: c.Output}}}
 		if err := sink.In(nil, &pb.JobContext{JobId: c.Job, Spec: spec}).Discard(); err != nil {
 			return err

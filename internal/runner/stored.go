@@ -125,10 +125,10 @@ func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte,
 func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error {
 	err := cluster.Wait(ctx)
 	if err == nil {
-		err = s.resume(ctx)
+		// An interruption waits for the submission, because the claim needs the job's ID.
+		err = orInterrupted(cluster.Alive(), s.resume(cluster.Alive()))
 	}
 	if err == nil {
-		s.cleanup = keepJob
 		defer context.AfterFunc(ctx, func() { cluster.Cancel(context.Cause(ctx)) })()
 		err = s.run.follow(ctx, cluster.Alive())
 		if s.isFinished(s.latest.Load()) {
@@ -138,7 +138,7 @@ func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error
 	if errors.Is(context.Cause(cluster.Alive()), embedded.ErrTakenOver) {
 		s.cleanup = touchNothing
 	}
-	s.summary.Local.Resumable = s.cleanup == keepJob
+	s.summary.Local.Resumable = s.cleanup == keepJob && s.latest.Load() != nil
 	if err != nil && ctx.Err() != nil && s.cleanup != removeJob {
 		return &interruptedError{"interrupted: run the same command again to continue", context.Cause(ctx)}
 	}
@@ -147,20 +147,24 @@ func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error
 
 // resume submits the job, or finds the job of an earlier run and retries its unfinished work.
 func (s *storedRun) resume(ctx context.Context) error {
+	// The claim comes first, so that a killed process never leaves a job without one.
+	if err := s.claim.hold(ctx, ""); err != nil {
+		return err
+	}
+	s.cleanup = keepJob
 	if s.spec.GetFollow() != nil {
 		return s.resumeStream(ctx)
 	}
 	if err := s.submit(ctx, storedKey, api.KeepFor(storedKeepFor)); err != nil {
 		if others, _ := s.client.List(ctx, 1); len(others) > 0 && api.CodeOf(err) == api.Invalid {
-			return invalid("--key %q belongs to a stream or another job in this store: choose another --key", s.local.Key)
+			return invalid("--key %q belongs to another job in this store: choose another --key", s.local.Key)
 		}
 		return err
 	}
 	job := s.latest.Load()
-	if err := s.claim.hold(context.WithoutCancel(ctx), job.GetId()); err != nil {
+	if err := s.claim.hold(ctx, job.GetId()); err != nil {
 		return err
 	}
-	s.cleanup = keepJob
 	if s.hasWorkLeft(job) {
 		retry, err := s.client.Retry(ctx, job.GetId())
 		if err != nil {

@@ -45,3 +45,22 @@ func TestPythonResultsInUnusualJobs(t *testing.T) {
 	needSQL(t)
 	w.want(w.run("", "run", "-q", "job.yaml"), 0, "n\n1\n2.5\n")
 }
+
+func TestDeclaredCSVHasOneHeader(t *testing.T) {
+	c := newWorld(t, map[string]string{"1.csv": "n\n1\n", "2.csv": "n\n2\n"}).cluster()
+	c.worker("w1")
+	for _, program := range []string{"cat", "tail -n 1"} { // with and without its own header
+		job := []string{"--command", program, "--command-output", "csv", "--columns", "n INTEGER", "?.csv"}
+		c.want(c.run("", append([]string{"run"}, job...)...), 0, "n\n1\n2\n")
+		c.want(c.ask(append([]string{"submit", "--wait"}, job...)...), 0, "n\n1\n2\n")
+	}
+}
+
+// A job that keeps no result advances only as that is read, so its end can't be awaited after a read error.
+func TestAnUnreadableResultEndsTheWait(t *testing.T) {
+	c := newWorld(t, map[string]string{"1.txt": "a\n", "2.txt": "b\n"}).cluster()
+	c.worker("w1")
+	job := []string{"--shell", "--command", "read x; [ $x = a ] || sleep 1000; echo $x", "?.txt"}
+	c.want(c.ask("result", c.submit(append(job, "--keep", "0")...), "-o", "x.parquet"), 1, "", "can't be written as parquet", "is still running")
+	c.want(c.ask("result", c.submit(append(job, "-o", "out/")...)), 1, "", "goes to files")
+}

@@ -23,13 +23,18 @@ import (
 func (r *run) follow(ctx, calls context.Context) error {
 	job := r.latest.Load()
 	id := job.GetId()
+	watching, stopWatching := context.WithCancelCause(calls)
+	defer stopWatching(nil)
 	watched := make(chan error, 1)
-	go func() { watched <- r.watch(calls, id) }()
+	go func() { watched <- r.watch(watching, id) }()
 
 	var readErr error
 	if r.readsResult() && !job.GetKept() { // read now: a job whose result isn't stored waits for its reader
-		if readErr = r.readResult(calls, job); r.Output.Err() != nil {
+		readErr = r.readResult(calls, job)
+		if r.Output.Err() != nil {
 			r.cancel(calls, "the result could not be written")
+		} else if readErr != nil && r.stillRuns(calls, id) { // without a reader, the job may never end
+			stopWatching(r.readFailed(id, readErr))
 		}
 	}
 	if err := <-watched; err != nil {
@@ -47,6 +52,21 @@ func (r *run) follow(ctx, calls context.Context) error {
 	r.undelivered = isDone(job) && readErr != nil
 	r.summarize(job)
 	return cmp.Or(r.outcome(ctx, job, readErr), r.report(calls, job))
+}
+
+// stillRuns asks the coordinator whether a job has yet to end, because the watch may lag behind.
+func (r *run) stillRuns(calls context.Context, id string) bool {
+	job, err := r.client.Get(calls, id)
+	return err == nil && !api.Ended(job.GetState())
+}
+
+// readFailed returns the error for a result that can't be read while its job runs. A job on a
+// cluster is not cancelled, because it may have another reader.
+func (r *run) readFailed(id string, err error) error {
+	if r.summary.GetLocal() != nil {
+		return fmt.Errorf("read the result: %w", err)
+	}
+	return fmt.Errorf("read the result: %w; job %s is still running", err, id)
 }
 
 // readsResult reports whether the client reads the job's result from the coordinator. It is false if the

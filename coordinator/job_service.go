@@ -326,10 +326,14 @@ func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*
 		list = wire.FileList(v.Plan)
 		return explained, nil
 	})
-	if err == nil && list != nil {
+	if err != nil {
+		return nil, err
+	}
+	if list != nil {
 		s.c.nameFiles(ctx, explained, list, running)
 	}
-	return explained, err
+	explained.Plan = wire.WithoutSecrets(explained.GetPlan())
+	return explained, nil
 }
 
 // ReadResult streams the result of a job without a file sink.

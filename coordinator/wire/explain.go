@@ -5,6 +5,10 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protopath"
+	"google.golang.org/protobuf/reflect/protorange"
+	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -30,6 +34,22 @@ func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
 		m.Waiting = append(m.Waiting, sentence(w.String()))
 	}
 	return m
+}
+
+// WithoutSecrets returns a copy of a plan that hides the values of environment variables. They are
+// often passwords, and explanations end up in logs and bug reports. The plan may be nil.
+func WithoutSecrets(p *pb.Plan) *pb.Plan {
+	p = proto.CloneOf(p)
+	_ = protorange.Range(p.ProtoReflect(), func(path protopath.Values) error { // only this function could fail
+		if m, ok := path.Index(-1).Value.Interface().(protoreflect.Message); ok {
+			options, _ := m.Interface().(*pb.CommandOptions)
+			for name := range options.GetEnv() {
+				options.Env[name] = "(hidden)"
+			}
+		}
+		return nil
+	})
+	return p
 }
 
 // followed returns a fragment with only a name for each input of a stream. A shortened spec has no

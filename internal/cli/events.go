@@ -114,12 +114,14 @@ func (l *eventLog) endBeforeExit(signal interrupted) {
 }
 
 // withError returns a copy of summary with its error fields set from err. A nil summary counts as
-// empty. The fields stay unchanged if err is nil, or is an exitError without a message.
+// empty. A nil err clears the fields, and an exitError without a message leaves them unchanged.
 func withError(summary *pb.Summary, err error) *pb.Summary {
 	summary = proto.CloneOf(cmp.Or(summary, &pb.Summary{}))
 	exit, hasStatus := errors.AsType[*exitError](err)
 	switch {
-	case err == nil || hasStatus && exit.err == nil:
+	case err == nil: // the runner's error may be a closed pipe, which is no failure
+		summary.Error, summary.ErrorCode = "", ""
+	case hasStatus && exit.err == nil:
 	case !hasStatus && summary.GetJob() == nil, hasStatus && exit.status == statusUsage:
 		// The command line, job file or a setting was invalid. Cobra's own errors, such as an unknown
 		// command, have no exit status and occur before a job exists.

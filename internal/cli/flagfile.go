@@ -122,7 +122,7 @@ func inheritedFile(fd int, path string) (*os.File, error) {
 }
 
 // checkOutputPath returns an error if the output file of the given flag is also an input of the job,
-// or the output of another flag.
+// another output of the command, or inside the output folder.
 func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag string) error {
 	path := files.outputs[flag]
 	info, err := os.Stat(path)
@@ -133,6 +133,12 @@ func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag stri
 		if otherFlag != flag && isSameFile(other, info) {
 			return usage("--%s and --%s both name %s: use different files", flag, otherFlag, path)
 		}
+	}
+	if _, isDescriptor := descriptorOf(path); !isDescriptor && a.isRedirectedTo(info) {
+		return usage("standard output or standard error is redirected to %s: give --%s another file", path, flag)
+	}
+	if folder := files.spec.GetSink().GetFiles().GetFolder(); isInFolder(path, folder) {
+		return usage("%s is in the output folder, which can hold only the result: give --%s a file outside %s", path, flag, folder)
 	}
 	if a.isInput(ctx, files.spec, info) {
 		return usage("%s is also an input of the job: give --%s another file, or narrow the input", path, flag)
@@ -145,9 +151,35 @@ func isSameFile(path string, file fs.FileInfo) bool {
 	return err == nil && os.SameFile(info, file)
 }
 
+// isOpenAs reports whether a stream of the process is a certain file.
+func isOpenAs(stream *os.File, file fs.FileInfo) bool {
+	info, err := stream.Stat()
+	return err == nil && os.SameFile(info, file)
+}
+
+// isRedirectedTo reports whether standard output or standard error goes to a regular file.
+func (a *app) isRedirectedTo(file fs.FileInfo) bool {
+	return file.Mode().IsRegular() && (isOpenAs(a.stdout, file) || isOpenAs(a.stderr, file))
+}
+
+// isInFolder reports whether an existing file is in a folder or below it, once links are resolved.
+func isInFolder(path, folder string) bool {
+	info, statErr := os.Stat(folder)
+	path, err := filepath.EvalSymlinks(path)
+	if statErr != nil || err != nil {
+		return false
+	}
+	for path, _ = filepath.Abs(path); path != filepath.Dir(path); path = filepath.Dir(path) {
+		if isSameFile(filepath.Dir(path), info) {
+			return true
+		}
+	}
+	return false
+}
+
 // isInput reports whether a job reads a file: as a source, as a table or on standard input.
 func (a *app) isInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo) bool {
-	if stdin, err := a.stdin.Stat(); err == nil && runner.ReadsStdin(spec) && os.SameFile(stdin, file) {
+	if runner.ReadsStdin(spec) && isOpenAs(a.stdin, file) {
 		return true
 	}
 	includes := func(s *pb.Source) bool {

@@ -16,14 +16,16 @@ func TestNoFlagOverwritesOtherData(t *testing.T) {
 	}
 	for _, flag := range []string{"--stats", "--dead-letters", "--events"} {
 		for args, refusal := range map[string]string{
-			"a.csv b.csv":            "a.csv already exists", // as the shell expands *.csv
-			"data.json b.csv":        "data.json already exists",
-			"object.json b.csv":      "object.json already exists",
-			"a.csv a.csv":            "also an input",
-			"link in":                "also an input",
-			"in/new.txt in":          "also an input",
-			"n.txt b.csv -o ./n.txt": "different files",
-			"/dev/fd/3 b.csv":        "is not open",
+			"a.csv b.csv":                   "a.csv already exists", // as the shell expands *.csv
+			"data.json b.csv":               "data.json already exists",
+			"object.json b.csv":             "object.json already exists",
+			"a.csv a.csv":                   "also an input",
+			"link in":                       "also an input",
+			"in/new.txt in":                 "also an input",
+			"n.txt b.csv -o ./n.txt":        "different files",
+			"in/n b.csv -o in/ --overwrite": "in the output folder",
+			"link b.csv -o in/":             "in the output folder",
+			"/dev/fd/3 b.csv":               "is not open",
 		} {
 			w.want(w.run("", strings.Fields("run --command cat "+flag+" "+args)...), 2, "", refusal)
 		}
@@ -35,6 +37,25 @@ func TestNoFlagOverwritesOtherData(t *testing.T) {
 	if left := append(w.list("."), w.list("in")...); slices.Contains(left, "n.txt") || slices.Contains(left, "new.txt") {
 		t.Errorf("a refused command has left a file: %v", left)
 	}
+}
+
+func TestNoFlagOverwritesARedirectedResult(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "a\n"})
+	run := func(args ...string) outcome {
+		result, err := os.Create(filepath.Join(w.dir, "result"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer result.Close()
+		cmd := w.command(append([]string{"run", "--command", "cat", "a.txt"}, args...)...)
+		cmd.Stdout = result
+		return w.finish(cmd)
+	}
+	for _, flag := range []string{"--stats", "--dead-letters", "--events"} {
+		w.want(run(flag, "result"), 2, "", "is redirected to result")
+	}
+	w.want(run("--dead-letters", "/dev/stdout"), 0, "")
+	w.wantContent("result", "a\n")
 }
 
 func TestAFlagReplacesOnlyItsOwnOutput(t *testing.T) {

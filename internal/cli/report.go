@@ -220,7 +220,7 @@ func (r *reporter) showWaiting(text string) {
 // the --stats and --dead-letters files and, if the job has ended, calls print to show the outcome. The
 // returned error sets the command's exit status.
 func (r *reporter) finish(err error, print func() error) error {
-	if isClosedPipe(err) { // the next program in the pipeline, such as head, has read enough
+	if r.app.isStdoutError(err) && isClosedPipe(err) { // the next program in the pipeline, such as head, has read enough
 		return r.writeFiles(nil)
 	}
 	err = r.withStatus(err)

@@ -98,7 +98,7 @@ func (w *world) gone(command string) {
 // If the reader closes the pipe, the job stops without an error.
 func TestClosedPipeEndsQuietly(t *testing.T) {
 	w := newWorld(t, books)
-	cmd := w.command("run", "--shell", "--command", "yes | head -c 100000000", "books")
+	cmd := w.command("run", "--shell", "--command", "yes | head -c 100000000", "books", "--events", "events.jsonl")
 	stderr := &bytes.Buffer{}
 	cmd.Stderr = stderr
 	stdout, err := cmd.StdoutPipe()
@@ -117,7 +117,18 @@ func TestClosedPipeEndsQuietly(t *testing.T) {
 	if got.stderr != "" {
 		t.Errorf("standard error: %s", got.stderr)
 	}
+	if end := w.events("events.jsonl").end(); end.GetError() != "" || end.GetErrorCode() != "" {
+		t.Errorf("the command has succeeded, but the end is %v", end)
+	}
 	w.gone("yes")
+}
+
+// Only the reader of standard output may close its pipe. A bucket that closes its connection is an error.
+func TestAnotherClosedPipeIsAnError(t *testing.T) {
+	r := &reporter{app: &app{stdout: os.Stdout}, options: &reportOptions{}}
+	if err := r.finish(&os.SyscallError{Syscall: "write", Err: syscall.EPIPE}, nil); err == nil {
+		t.Error("the command has succeeded")
+	}
 }
 
 func TestFullDiskUnderTheResultIsReported(t *testing.T) {

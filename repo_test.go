@@ -1,6 +1,6 @@
 // Package millrace_test holds the rules of the whole repository that a test can
-// check: who may import whom, that every package says what it decides, and that
-// no test waits by sleeping.
+// check: the directions of imports, the size of the public API, that every package
+// says what it decides, and that no test waits by sleeping.
 package millrace_test
 
 import (
@@ -12,8 +12,10 @@ import (
 	"go/token"
 	"io"
 	"io/fs"
+	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -26,13 +28,14 @@ type pkg struct {
 	ImportPath string
 	Doc        string
 	Name       string
+	GoFiles    []string
 	Imports    []string
 	Deps       []string
 }
 
 func list(t *testing.T) []pkg {
 	t.Helper()
-	out, err := exec.Command("go", "list", "-json=ImportPath,Doc,Name,Imports,Deps", "./...").Output()
+	out, err := exec.Command("go", "list", "-json=ImportPath,Doc,Name,GoFiles,Imports,Deps", "./...").Output()
 	if err != nil {
 		t.Fatalf("go list: %v", err)
 	}
@@ -81,7 +84,7 @@ func clockUses(t *testing.T, dir string) []string {
 	t.Helper()
 	clock := []string{"Now", "Since", "Until", "Sleep", "After", "AfterFunc", "NewTimer", "NewTicker", "Tick"}
 	var uses []string
-	for _, path := range goFiles(t, dir, func(name string) bool { return !strings.HasSuffix(name, "_test.go") }) {
+	for _, path := range goFiles(t, dir, shipped) {
 		inspect(t, path, func(n ast.Node) {
 			if s, ok := n.(*ast.SelectorExpr); ok && isPackage(s.X, "time") && slices.Contains(clock, s.Sel.Name) {
 				uses = append(uses, "time."+s.Sel.Name)
@@ -108,55 +111,180 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 	}
 }
 
-// Dependencies point one way: cmd to coordinator and worker, both to store,
-// gossip, telemetry, identity and api.
+// mayImport lists, for each folder, the other folders that its packages may import. A package
+// belongs to the longest folder that holds it. docs/architecture.md has the picture.
+var mayImport = map[string][]string{
+	"cmd":               {"internal/cli", "worker"},
+	"examples":          {"cmd", "worker", "api"},
+	"internal/cli":      append([]string{"internal/runner", "internal/view", "internal/web", "internal/embedded"}, processes...),
+	"internal/web":      {"internal/view", "internal/identity", "api"},
+	"internal/view":     {"api"},
+	"internal/runner":   append([]string{"internal/embedded", "internal/view"}, processes...),
+	"internal/embedded": processes,
+
+	"coordinator":     append([]string{"internal/factsv1", "internal/protolist"}, base...),
+	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
+	"internal/engine": {"internal/store", "api"},
+	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
+	"internal/engine/processor": {"api"},
+	"internal/engine/reader":    {},
+
+	"internal/joblog":    {"internal/store", "api"},
+	"internal/store":     {"api"},
+	"internal/gossip":    {"internal/connlimit", "api"},
+	"internal/identity":  {"internal/mtls", "internal/connlimit", "api"},
+	"internal/telemetry": {"internal/identity", "internal/connlimit"},
+	"internal/connlimit": {},
+	"internal/factsv1":   {"api"},
+	"internal/protolist": {},
+	"api":                {"internal/mtls"},
+	"internal/mtls":      {},
+}
+
+var (
+	base      = []string{"internal/store", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "api"}
+	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
+	// testTools may import anything. Only tests and other test tools may import them.
+	testTools = []string{"internal/tests", "scripts"}
+)
+
 func TestImportDirections(t *testing.T) {
-	const commands, engine, tests = "internal/cli", "internal/engine", "internal/tests"
-	const gossip, identity, store, telemetry = "internal/gossip", "internal/identity", "internal/store", "internal/telemetry"
-	never := map[string][]string{
-		"coordinator":        {"worker", engine},
-		"worker":             {"coordinator"},
-		engine:               {"coordinator", "worker"},
-		telemetry:            {"coordinator", "worker", engine, gossip, store},
-		"internal/connlimit": {"coordinator", "worker", engine, gossip, identity, store},
-		"internal/view":      {"coordinator", "worker", engine, store, "internal/runner"},
-		"api":                {"coordinator", "worker", engine, gossip, identity, telemetry},
-		gossip:               {"coordinator", "worker", engine, identity},
-		identity:             {"coordinator", "worker", engine, gossip},
-		store:                {"coordinator", "worker", engine, gossip, identity},
-	}
 	for _, p := range list(t) {
-		for root, banned := range never {
-			for _, dep := range p.Deps {
-				inside := func(folder string) bool { return within(dep, module+folder) }
-				if within(p.ImportPath, root) && (slices.ContainsFunc(banned, inside) || inside(commands) || inside(tests+"/sim")) {
-					t.Errorf("%s imports %s", p.ImportPath, dep)
-				}
+		if withinAny(p.ImportPath, testTools) || len(p.GoFiles) == 0 {
+			continue
+		}
+		home := ""
+		for folder := range mayImport {
+			if within(p.ImportPath, folder) && len(folder) > len(home) {
+				home = folder
+			}
+		}
+		if home == "" {
+			t.Errorf("%s has no row in mayImport", p.ImportPath)
+		}
+		for _, imported := range p.Imports {
+			if own, ok := strings.CutPrefix(imported, module); ok && !within(own, home) && !withinAny(own, mayImport[home]) {
+				t.Errorf("%s imports %s; %s may import only %v", p.ImportPath, own, home, mayImport[home])
 			}
 		}
 	}
 }
 
-// within reports whether path is folder, or lies below it.
-func within(path, folder string) bool { return strings.HasPrefix(path+"/", folder+"/") }
+// The engine handles data. Leases and gRPC are the worker's business.
+func TestEngineKnowsNoLeases(t *testing.T) {
+	for _, path := range goFiles(t, "internal/engine", shipped) {
+		inspect(t, path, func(n ast.Node) {
+			if s, ok := n.(*ast.SelectorExpr); ok && (isPackage(s.X, "grpc") || isPackage(s.X, "pb") && s.Sel.Name == "Lease") {
+				t.Errorf("%s uses %s.%s", path, s.X, s.Sel.Name)
+			}
+		})
+	}
+}
 
-// The text reader can be used and tested alone.
-func TestReaderImportsNothingOfMillrace(t *testing.T) {
-	pkgs := list(t)
-	reader := pkgs[slices.IndexFunc(pkgs, func(p pkg) bool { return p.ImportPath == "internal/engine/reader" })]
-	for _, dep := range reader.Deps {
-		if strings.HasPrefix(dep, module) {
-			t.Errorf("internal/engine/reader imports %s", dep)
+// The runner emits events, and its callers print them.
+func TestRunnerPrintsNothing(t *testing.T) {
+	printing := map[string][]string{"os": {"Stdout", "Stderr", "Exit"}, "fmt": {"Print", "Printf", "Println"}}
+	for _, path := range goFiles(t, "internal/runner", shipped) {
+		inspect(t, path, func(n ast.Node) {
+			for name, members := range printing {
+				if s, ok := n.(*ast.SelectorExpr); ok && isPackage(s.X, name) && slices.Contains(members, s.Sel.Name) {
+					t.Errorf("%s uses %s.%s", path, name, s.Sel.Name)
+				}
+			}
+		})
+	}
+}
+
+// publicPackages are the Go API. Every other package that a user can import must say that it isn't.
+var publicPackages = []string{"api", "api/millracev1", "cmd/cli", "worker"}
+
+func TestFewPackagesCanBeImported(t *testing.T) {
+	const maxImportable = 25
+	var importable []string
+	for _, p := range list(t) {
+		if p.Name == "main" || len(p.GoFiles) == 0 || strings.Contains("/"+p.ImportPath+"/", "/internal/") {
+			continue
+		}
+		importable = append(importable, p.ImportPath)
+		if !slices.Contains(publicPackages, p.ImportPath) && !strings.Contains(packageComment(t, p), "no compatibility promise") {
+			t.Errorf(`%s can be imported: move it under internal/, or say "no compatibility promise" in its comment`, p.ImportPath)
+		}
+	}
+	if len(importable) > maxImportable {
+		t.Errorf("%d packages can be imported, want at most %d: %v", len(importable), maxImportable, importable)
+	}
+}
+
+// Examples show what a user's module can do.
+func TestExamplesImportOnlyPublicPackages(t *testing.T) {
+	for _, p := range list(t) {
+		for _, imported := range p.Imports {
+			if own, ok := strings.CutPrefix(imported, module); ok && within(p.ImportPath, "examples") && !slices.Contains(publicPackages, own) {
+				t.Errorf("%s imports %s, which is not public", p.ImportPath, own)
+			}
 		}
 	}
 }
 
+// packageComment returns a package's comment as one line.
+func packageComment(t *testing.T, p pkg) string {
+	t.Helper()
+	var words []string
+	for _, name := range p.GoFiles {
+		file, err := parser.ParseFile(token.NewFileSet(), filepath.Join(p.ImportPath, name), nil, parser.PackageClauseOnly|parser.ParseComments)
+		if err != nil {
+			t.Fatal(err)
+		}
+		words = append(words, strings.Fields(file.Doc.Text())...)
+	}
+	return strings.Join(words, " ")
+}
+
+func withinAny(path string, folders []string) bool {
+	return slices.ContainsFunc(folders, func(folder string) bool { return within(path, folder) })
+}
+
+// within reports whether path is folder, or lies below it.
+func within(path, folder string) bool { return strings.HasPrefix(path+"/", folder+"/") }
+
 func TestEveryPackageSaysWhatItDecides(t *testing.T) {
 	for _, p := range list(t) {
-		if p.Doc == "" && p.Name != "main" && !strings.HasSuffix(p.ImportPath, "v1") && p.ImportPath != "github.com/millrace/millrace" {
+		if p.Doc == "" && p.Name != "main" && !strings.HasSuffix(p.ImportPath, "v1") && len(p.GoFiles) > 0 {
 			t.Errorf("%s has no package comment", p.ImportPath)
 		}
 	}
+}
+
+// The lists "Where each rule is" name a declaration and its file. The file's path starts at the
+// list's own folder, or at the root.
+func TestListedRulesExist(t *testing.T) {
+	named := regexp.MustCompile(`(\w+) in ([\w/]+\.go)`)
+	unwrap := strings.NewReplacer("\n//     ", " ", "`", "")
+	for _, page := range []string{"docs/architecture.md", "coordinator/doc.go", "coordinator/ledger/doc.go", "internal/engine/doc.go"} {
+		_, rules, _ := strings.Cut(unwrap.Replace(read(t, page)), "Where each rule is")
+		found := named.FindAllStringSubmatch(rules, -1)
+		if len(found) == 0 {
+			t.Errorf("%s lists no rules", page)
+		}
+		for _, rule := range found {
+			name, path := rule[1], filepath.Join(filepath.Dir(page), rule[2])
+			if _, err := os.Stat(path); err != nil {
+				path = rule[2]
+			}
+			if !regexp.MustCompile(`(?m)^(func( \(.*?\))?|type|var) ` + name + `\b`).MatchString(read(t, path)) {
+				t.Errorf("%s: %s does not declare %s", page, path, name)
+			}
+		}
+	}
+}
+
+func read(t *testing.T, path string) string {
+	t.Helper()
+	data, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(data)
 }
 
 func TestNoTestSleeps(t *testing.T) {
@@ -177,7 +305,6 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		"roots/", "server/", "temp/", "uploads/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go",
 	}
-	shipped := func(name string) bool { return !strings.HasSuffix(name, "_test.go") }
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")
 		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(name, start) }) {
@@ -191,6 +318,9 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		})
 	}
 }
+
+// shipped reports whether a Go file is part of the program, and not a test.
+func shipped(name string) bool { return !strings.HasSuffix(name, "_test.go") }
 
 func isPackage(e ast.Expr, name string) bool {
 	id, ok := e.(*ast.Ident)

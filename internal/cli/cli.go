@@ -77,8 +77,9 @@ type app struct {
 	drains  atomic.Bool
 	stopNow context.Context // cancelled when a draining worker must stop immediately
 
-	events      eventLog
-	flushTraces func()
+	events       eventLog
+	statsWritten bool // the --stats file has the summary of this command's job
+	flushTraces  func()
 }
 
 // exitError is an error with an exit status. If err is nil, the message was already printed.
@@ -118,7 +119,7 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	root.SetOut(help)
 	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
-	return a.report(a.endEvents(ctx, cmd, cmp.Or(err, help.Err())))
+	return a.report(a.endReports(ctx, cmd, cmp.Or(err, help.Err())))
 }
 
 // duplicateWindow is how long after the first SIGINT or SIGTERM a further signal is ignored. The

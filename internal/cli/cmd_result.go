@@ -40,7 +40,7 @@ func (a *app) resultCommand() *cobra.Command {
 }
 
 // result waits for a job to end, and writes the job's result to standard output or the --output file.
-// It also prints a summary, unless the job had already ended when the command started.
+// It also prints a summary if it had to wait for the job, or if --json is set.
 func (a *app) result(ctx context.Context, conn *connection, id string, o *reportOptions) error {
 	r, err := a.newReporter(ctx, conn, nil, o)
 	if err != nil {
@@ -51,7 +51,7 @@ func (a *app) result(ctx context.Context, conn *connection, id string, o *report
 		return err
 	}
 	return r.finish(runner.Follow(ctx, conn.Client, id, r.runnerOptions()), func() error {
-		if api.Ended(r.first.GetState()) {
+		if api.Ended(r.first.GetState()) && !a.json {
 			r.printProblems()
 			return nil
 		}

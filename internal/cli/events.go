@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"sync"
 	"time"
 
@@ -47,24 +48,41 @@ func (a *app) openEvents(ctx context.Context, files commandFiles) error {
 	return err
 }
 
-// endEvents writes the last event to the --events file. err is the error that cmd returned. endEvents
-// returns err or, if err is nil, any error from writing the events.
-func (a *app) endEvents(ctx context.Context, cmd *cobra.Command, err error) error {
-	if err != nil && a.events.path != "" {
+// endReports writes the last event to the --events file. If cmd failed before it had a job, endReports
+// also records the error in the --stats file, so that an earlier run's statistics don't pass for this
+// run's. err is the error that cmd returned. endReports returns err or, if err is nil, any error from
+// writing the events.
+func (a *app) endReports(ctx context.Context, cmd *cobra.Command, err error) error {
+	if err != nil && cmd.Flags().Lookup(eventsFlag) != nil {
 		// The command may have failed before it parsed the job. Treat every argument as an input file,
-		// so that --events can't overwrite an input.
+		// so that no flag can overwrite an input.
 		files := commandFiles{&pb.JobSpec{Source: &pb.Source{Files: cmd.Flags().Args()}}, map[string]string{}}
 		for _, name := range []string{eventsFlag, statsFlag, deadLettersFlag, outputFlag} {
 			if flag := cmd.Flags().Lookup(name); flag != nil {
 				files.outputs[name] = flag.Value.String()
 			}
 		}
-		_ = a.openEvents(ctx, files) // ignored: the command's own error matters more
+		// Errors with these files are ignored, because the command's own error matters more.
+		_ = a.openEvents(ctx, files)
+		if !a.statsWritten {
+			a.replaceEarlierStats(ctx, files, err)
+		}
 	}
 	if writeErr := a.events.end(err); writeErr != nil && !isClosedPipe(writeErr) {
 		return cmp.Or(err, failed(fmt.Errorf("write the events: %w", writeErr)))
 	}
 	return err
+}
+
+// replaceEarlierStats writes err to the --stats file, if that file holds the statistics of an earlier run.
+func (a *app) replaceEarlierStats(ctx context.Context, files commandFiles, err error) {
+	if info, statErr := os.Stat(files.outputs[statsFlag]); statErr != nil || !info.Mode().IsRegular() || info.Size() == 0 {
+		return
+	}
+	if stats, _ := a.openFlagFile(ctx, files, statsFlag, statsRule); stats != nil {
+		defer stats.Close()
+		_ = view.WriteJSON(stats, withError(nil, err))
+	}
 }
 
 // write appends an event to the --events file as one line of JSON. An end event is only saved in

@@ -19,6 +19,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/runner"
 )
@@ -92,7 +93,7 @@ func openForWriting(path string) (*flagFile, error) {
 // descriptorOf returns the file descriptor that a path such as /dev/fd/3 stands for.
 func descriptorOf(path string) (int, bool) {
 	switch path {
-	case "/dev/stdout":
+	case "/dev/stdout", jobflags.Stdout:
 		return unix.Stdout, true
 	case "/dev/stderr":
 		return unix.Stderr, true

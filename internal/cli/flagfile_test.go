@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"encoding/json"
 	"os"
 	"path/filepath"
 	"slices"
@@ -84,4 +85,43 @@ func TestDeadExportKeepsAnExistingFile(t *testing.T) {
 	c.wantContent("fixed.txt", "corrected by hand, and longer than the export\n")
 	c.want(c.ask("dead", "export", id, "-o", "fixed.txt", "--overwrite"), 0, "")
 	c.wantContent("fixed.txt", c.ask("dead", "export", id).stdout)
+}
+
+func TestReportsOnStandardOutput(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "a\n"})
+	for flag, field := range map[string]string{"--stats": `"wall_time"`, "--events": `"end"`} {
+		got := w.run("", "run", "--command", "cat", "a.txt", flag, "-", "-o", os.DevNull)
+		if got.status != 0 || !strings.HasPrefix(got.stdout, "{") || !strings.Contains(got.stdout, field) {
+			t.Errorf("%s -: got %+v, want JSON with %s", flag, got, field)
+		}
+		if got := w.run("", "run", "--command", "cat", "a.txt", flag, "-"); got.status != 2 || !strings.Contains(got.stderr, "add -o FILE") {
+			t.Errorf("%s - beside the result: got %+v, want a refusal", flag, got)
+		}
+		w.want(w.run("", "run", "--command", "cat", flag, "--json", "a.txt"), 2, "", "needs a file name")
+	}
+	if files := w.list("."); slices.Contains(files, "-") || slices.Contains(files, "--json") {
+		t.Errorf("a flag's value became a file: %v", files)
+	}
+}
+
+func TestRefusedCommandLeavesNoStaleStatistics(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "a\n"})
+	for range 2 {
+		w.want(w.run("", "run", "--stats", "s.json", "--command", "cat", "a.txt"), 0, "a\n")
+		w.want(w.run("", "run", "--stats", "s.json", "--command", "cat", "--slots", "x", "a.txt"), 2, "", "--slots")
+		stats, err := os.ReadFile(filepath.Join(w.dir, "s.json"))
+		if err != nil || !strings.Contains(string(stats), "INVALID") || strings.Contains(string(stats), "JOB_STATE_DONE") {
+			t.Errorf("got %s, %v; want only the refusal", stats, err)
+		}
+	}
+}
+
+func TestJSONSummaryOfAFailureIsAloneOnStandardError(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "a\n"})
+	for _, flags := range []string{"", "-q", "-q --max-bad 1"} {
+		got := w.run("", strings.Fields("run --json --retries 0 --command false a.txt "+flags)...)
+		if got.status != 1 || !json.Valid([]byte(got.stderr)) {
+			t.Errorf("with %q: got %+v, want status 1 and only JSON", flags, got)
+		}
+	}
 }

@@ -5,12 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"slices"
 	"strings"
 	"syscall"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 	"golang.org/x/term"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -50,9 +52,21 @@ func (a *app) addReportFlags(cmd *cobra.Command, o *reportOptions) {
 	f := cmd.Flags()
 	f.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary")
 	f.BoolVar(&o.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
-	f.StringVar(&o.deadLetters, deadLettersFlag, "", "write bad records and their errors to this `file`, as JSON lines")
-	f.StringVar(&o.stats, statsFlag, "", "write detailed statistics to this `file`, as JSON")
-	f.StringVar(&a.events.path, eventsFlag, "", "write progress, program output, bad records and the outcome to this `file` or pipe, as JSON lines")
+	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines")
+	f.Var(reportPath(&o.stats), statsFlag, "write detailed statistics to this `file`, as JSON")
+	f.Var(reportPath(&a.events.path), eventsFlag, "write progress, program output, bad records and the outcome to this `file` or pipe, as JSON lines")
+}
+
+// reportPath returns the value of a flag that names a file to write, and stores that name in path.
+// It refuses a name that looks like a flag, as in `--stats --json`.
+func reportPath(path *string) pflag.Value {
+	return settings.Func("string", func(s string) error {
+		if strings.HasPrefix(s, "-") && s != jobflags.Stdout {
+			return errors.New("the flag needs a file name")
+		}
+		*path = s
+		return nil
+	})
 }
 
 // addFormatFlag adds --output-format to a command.
@@ -71,7 +85,7 @@ func addFormatFlag(cmd *cobra.Command, format *string) {
 // These rules let --stats and --dead-letters overwrite a file that the same flag wrote in an earlier
 // run.
 var (
-	statsRule       = earlierOutput("statistics", func(s *pb.Summary) bool { return s.GetJob().GetId() != "" })
+	statsRule       = earlierOutput("statistics", func(s *pb.Summary) bool { return s.GetJob().GetId() != "" || s.GetErrorCode() != "" })
 	deadLettersRule = earlierOutput("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
 )
 
@@ -124,10 +138,17 @@ func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpe
 // openOutput opens r.out, the destination of the job's result: the --output file or standard output.
 // For a new job, it also records in r.spec which format the job must produce.
 func (r *reporter) openOutput() (err error) {
-	if r.options.file == "" {
+	switch o := r.options; {
+	case o.file == os.DevNull:
+		r.out = output.New(io.Discard, nil)
+	case o.file != "":
+		if r.out, err = output.Create(o.file, o.overwrite); err != nil {
+			return r.withStatus(err)
+		}
+	case r.spec.GetSink().GetFiles() == nil && slices.Contains([]string{o.stats, o.deadLetters, r.app.events.path}, jobflags.Stdout):
+		return usage("the result goes to standard output, so no other flag can write to -: add -o FILE or -o /dev/null, or use /dev/stderr in place of -")
+	default:
 		r.out = newOutput(r.app.stdout, r.conn, r.bar.stop)
-	} else if r.out, err = output.Create(r.options.file, r.options.overwrite); err != nil {
-		return r.withStatus(err)
 	}
 	r.out.Format = r.options.format
 	if r.spec == nil {
@@ -266,6 +287,7 @@ func (r *reporter) writeFiles(jobErr error) error {
 		return failed(fmt.Errorf("write the dead letters: %w", r.lettersErr))
 	}
 	if r.stats != nil && r.summary.GetJob() != nil {
+		r.app.statsWritten = true
 		if err := view.WriteJSON(r.stats, withError(r.summary, jobErr)); err != nil {
 			return failed(fmt.Errorf("write the statistics: %w", err))
 		}
@@ -290,18 +312,23 @@ func (r *reporter) printOutcome() error {
 	if explanation := r.summary.GetExplanation(); explanation != nil {
 		return r.app.printPlan(explanation, r.summary.GetJob())
 	}
-	r.printProblems()
 	resultOnStdout := r.out != nil && r.options.file == "" && !runner.WorkersWriteResult(r.spec)
+	if r.app.json && resultOnStdout {
+		// The JSON summary goes to standard error, where text about problems would break its parser.
+		if r.options.quiet && r.summary.GetError() == "" && !r.hasBadRecords() {
+			return nil
+		}
+		return view.WriteJSONLine(r.app.stderr, r.summary)
+	}
+	r.printProblems()
 	switch {
 	case r.options.quiet:
 		return nil
-	case !r.app.json:
-		_, err := fmt.Fprint(r.app.stderr, view.Summary(r.summary))
-		return err
-	case resultOnStdout:
-		return view.WriteJSONLine(r.app.stderr, r.summary)
+	case r.app.json:
+		return r.app.printJSON(r.summary)
 	}
-	return r.app.printJSON(r.summary)
+	_, err := fmt.Fprint(r.app.stderr, view.Summary(r.summary))
+	return err
 }
 
 // printProblems prints the job's failure and its bad records, with advice.

@@ -25,6 +25,9 @@ func isFileName(path string) bool {
 	if info, err := os.Stat(path); err == nil && info.IsDir() {
 		return false
 	}
+	if path == os.DevNull {
+		return true
+	}
 	_, uncompressed := api.CompressionOf(path)
 	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED ||
 		slices.Contains(output.UnsupportedCompressions, filepath.Ext(path))

@@ -74,6 +74,10 @@ func TestBadClients(t *testing.T) {
 		return &pb.JobSpec{Name: name, Source: &pb.Source{Records: []string{"a"}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Function{Function: function}}}}
 	}
 	large, many, slow := c.client("large"), c.client("many"), c.client("slow")
+	waits, err := api.NewClient(slow).Submit(ctx, spec("waits", "unheard"), "")
+	if err != nil {
+		t.Fatal(err)
+	}
 	heavy := spec(strings.Repeat("x", 30<<20), "same")
 	again(40, func() { _, _ = api.NewClient(large).Submit(ctx, heavy, "") })
 	// Requests that no client of ours sends: just under gRPC's limit, and with 128 MiB of empty entries.
@@ -81,10 +85,6 @@ func TestBadClients(t *testing.T) {
 		again(20, func() { _, _ = pb.NewJobServiceClient(large).SubmitJob(ctx, r) })
 	}
 	again(4, func() { _, _ = api.NewClient(many).Submit(ctx, spec("nobody", "unheard"), "") })
-	waits, err := api.NewClient(slow).Submit(ctx, spec("waits", "unheard"), "")
-	if err != nil {
-		t.Fatal(err)
-	}
 	again(300, func() {
 		stream, err := pb.NewJobServiceClient(slow).ReadResult(ctx, &pb.ReadResultRequest{Id: waits.GetId()})
 		if err == nil {

@@ -1948,7 +1948,7 @@ func (x *Attached) GetStorePrivate() bool {
 // earlier. The coordinator sends them again if necessary.
 type JobContext struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The SHA-256, in hex, of all other fields except `trace` and `supersedes`. Leases refer to the
+	// The SHA-256, in hex, of all other fields except `trace`. Leases refer to the
 	// context by it.
 	Digest string `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	// The job's number.

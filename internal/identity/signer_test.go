@@ -189,7 +189,7 @@ func TestCoordinatorRenewsItsOwnCertificate(t *testing.T) {
 	_, err = Open(files)
 	wantError(t, err, "expired")
 	stranger := AuthorityIn(newCA(t))
-	wantError(t, RenewOwn(Files{files.Cert, files.Key, stranger.Cert}, stranger.Key), "was not signed with")
+	wantError(t, RenewOwn(Files{Cert: files.Cert, Key: files.Key, CA: stranger.Cert}, stranger.Key), "was not signed with")
 	var versions [2]string
 	for i := range versions {
 		if err := RenewOwn(files, AuthorityIn(dir).Key); err != nil {

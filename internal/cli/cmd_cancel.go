@@ -22,7 +22,8 @@ committed. Name the jobs, or select them with --user or --live.`,
 	reason := cmd.Flags().String("reason", "", "record this `text` as the reason")
 	cmd.Args = func(cmd *cobra.Command, ids []string) error {
 		switch {
-		case *user == "" && cmd.Flags().Changed("user"): // with an unset shell variable, --user "$NAME" must not select all users' jobs
+		// A script may pass --user "$NAME" when NAME is unset. That must not select the jobs of all users.
+		case *user == "" && cmd.Flags().Changed("user"):
 			return usage("--user is empty: give a name")
 		case *user == "" && !*live:
 			return oneOrMore(whichJobs)(cmd, ids)
@@ -45,10 +46,9 @@ func (a *app) cancelJobs(ctx context.Context, conn *connection, ids []string, re
 	})
 }
 
-// cancelLive cancels the given user's jobs that have not ended. If user is empty, it selects the jobs
-// of all users. Jobs that the caller has no permission to cancel are left out.
-//
-// A coordinator lists at most maxListed jobs at a time, so cancelLive repeats until none are left.
+// cancelLive cancels a user's unfinished jobs. An empty user name selects all users. It skips jobs
+// that the caller has no permission to cancel. A coordinator lists at most maxListed jobs at a time,
+// so cancelLive may need several rounds.
 func (a *app) cancelLive(ctx context.Context, conn *connection, user, reason string) (errs error) {
 	for tried := map[string]bool{}; ; {
 		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true, User: user, Changeable: true})

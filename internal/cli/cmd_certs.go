@@ -45,7 +45,6 @@ func (o *ownerOptions) addFlags(cmd *cobra.Command, name, valid string) {
 	complete(cmd, "role", roleNames()...)
 }
 
-// certsOptions are the flags of `certs`.
 type certsOptions struct {
 	ownerOptions
 	hosts []string
@@ -136,8 +135,8 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	return a.print("%s%s", m.text(), nextSteps(folder, o.name))
 }
 
-// keyMaker creates the keys and certificates that a folder doesn't have yet. After the first error,
-// which it keeps in err, it creates no more files.
+// keyMaker creates the keys and certificates that a folder doesn't have yet. It stops creating files
+// at the first error, and keeps that error in the err field.
 type keyMaker struct {
 	folder  string
 	options *certsOptions
@@ -145,8 +144,8 @@ type keyMaker struct {
 	err     error
 }
 
-// missing reports whether the folder has no file with this name. After an error it returns false, so
-// that no more files are created.
+// missing reports whether the named file is absent from the folder. After any error it returns false,
+// so that no more files are created.
 func (m *keyMaker) missing(name string) bool {
 	if m.err != nil {
 		return false
@@ -174,8 +173,8 @@ func (m *keyMaker) certificate(name string, roles ...identity.Role) {
 	m.made = append(m.made, name+".crt", name+".key")
 }
 
-// checkExisting sets m.err if the existing certificate with this name is unusable. It checks only
-// when the user asked for that certificate with --name.
+// checkExisting sets m.err if the named certificate is unusable. It does nothing if the user didn't
+// give --name.
 func (m *keyMaker) checkExisting(name string) {
 	if m.err != nil || m.options.name == "" {
 		return
@@ -185,9 +184,9 @@ func (m *keyMaker) checkExisting(name string) {
 	}
 }
 
-// hosts returns the host names to put in a certificate: the values of --host. For a coordinator or a
-// worker, it adds the certificate's name, the loopback addresses and this machine's host name.
-// Millrace doesn't verify the host names in certificates, but other TLS clients do.
+// hosts returns the host names to put in a certificate. They always include the values of --host. A
+// coordinator or a worker also gets the certificate's name, the loopback addresses and this machine's
+// host name. Millrace doesn't verify the host names in certificates, but other TLS clients do.
 func (m *keyMaker) hosts(name string, roles []identity.Role) []string {
 	if !slices.Contains(roles, identity.Coordinator) && !slices.Contains(roles, identity.Worker) {
 		return m.options.hosts
@@ -214,8 +213,8 @@ func (m *keyMaker) text() string {
 	return fmt.Sprintf("Created in %s: %s\n", m.folder, strings.Join(m.made, ", "))
 }
 
-// nextSteps returns instructions for using the files that `certs` created. name is the value of
-// --name, and may be empty.
+// nextSteps returns instructions for using the files that `certs` created. The second argument is the
+// value of --name, and may be empty.
 func nextSteps(folder, name string) string {
 	if name != "" {
 		f := mtls.FilesIn(folder, name)

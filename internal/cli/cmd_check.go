@@ -51,7 +51,8 @@ func (a *app) check(paths []string) error {
 	return nil
 }
 
-// printFaults prints the errors in a job to standard error, or as JSON to standard output.
+// printFaults prints a job's errors to standard error. With --json, it prints them to standard output
+// as JSON instead.
 func (a *app) printFaults(faults api.Faults) {
 	if !a.json {
 		for _, fault := range faults {

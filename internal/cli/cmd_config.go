@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// configVariable is the environment variable that names the config file.
+// configVariable is the environment variable that holds the config file's path.
 const configVariable = settings.Prefix + "CONFIG"
 
 // loadSettings resolves a command's settings from its flags, the environment and the config file.
@@ -89,8 +89,8 @@ $XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
 	return cmd
 }
 
-// configured is a subcommand of `config`, such as `config worker`, which shows the settings of
-// `millrace worker`. finish fills in the defaults that are computed at run time, such as the number of
+// configured is a subcommand of `config`. For example, `config worker` shows the settings of `millrace
+// worker`. The finish function fills in defaults that are computed at run time, such as the number of
 // cores.
 type configured struct {
 	cmd    *cobra.Command
@@ -122,9 +122,9 @@ type settingJSON struct {
 	Where   string `json:"where,omitempty"`
 }
 
-// effectiveSettings returns the rows that `config` prints, one for each setting in resolved. If the
-// user didn't give a setting, its row shows the default that c's command would compute at startup.
-// command is the text of the COMMAND column, and may be empty.
+// effectiveSettings returns the rows that `config` prints, one for each resolved setting. If the user
+// didn't give a setting, its row shows the default that the command would compute at startup. The
+// first argument is the text of the COMMAND column, and may be empty.
 func effectiveSettings(command string, c configured, resolved []settings.Setting) ([]settingJSON, error) {
 	if err := c.finish(); err != nil {
 		return nil, err
@@ -136,8 +136,8 @@ func effectiveSettings(command string, c configured, resolved []settings.Setting
 		case s.Name == logName:
 			s.Value = strings.ToLower(defaultLevel(c.cmd.Name()).String())
 		case own != nil && own.Value.String() != "":
-			// Take the default from a local flag only. A global flag, such as --json, holds the value
-			// for the running `config` command.
+			// A local flag still holds its default. A global flag, such as --json, may not, because the running
+			// `config` command shares it.
 			s.Value = own.Value.String()
 		}
 		list[i] = settingJSON{command, s.Name, s.Value, s.Origin, s.Where}
@@ -145,7 +145,6 @@ func effectiveSettings(command string, c configured, resolved []settings.Setting
 	return list, nil
 }
 
-// printAllSettings prints the settings of all commands.
 func (a *app) printAllSettings(all []configured) error {
 	var list []settingJSON
 	for _, c := range all {

@@ -27,8 +27,8 @@ import (
 
 const coordinatorName = "coordinator"
 
-// A coordinator's default addresses. Clients connect to defaultListen and workers join defaultGossip,
-// unless flags say otherwise. With --pki, the default for --listen is sharedListen.
+// These are a coordinator's default addresses. Clients connect to defaultListen, and workers join the
+// cluster at defaultGossip. With --pki, --listen defaults to sharedListen instead.
 const (
 	defaultListen = "127.0.0.1:7400"
 	defaultGossip = "127.0.0.1:7401"
@@ -71,7 +71,6 @@ var coordinatorGroups = []flagGroup{
 	{"Other flags", []string{"help"}},
 }
 
-// coordinatorOptions are the settings of a coordinator.
 type coordinatorOptions struct {
 	config server.Config
 	pki    string
@@ -144,7 +143,7 @@ func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 }
 
 // finish validates the parsed flags, and fills in the defaults that depend on other flags or on the
-// machine. For example, --gossip defaults to the port after --listen.
+// machine. For example, the default --gossip port is the --listen port plus 1.
 func (o *coordinatorOptions) finish() error {
 	c := &o.config
 	if o.pki != "" {
@@ -198,7 +197,8 @@ func (o *coordinatorOptions) checkTimes() error {
 	return nil
 }
 
-// portAfter adds 1 to the port of a host:port address. Port 0, which means any free port, stays 0.
+// portAfter adds 1 to the port of a host:port address. It leaves port 0 unchanged, because 0 means any
+// free port.
 func portAfter(address string) (string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
@@ -244,7 +244,7 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 // address.
 type startupValue struct{ name, value string }
 
-// printStartupValues prints one "name value" line for each value, so that scripts can read them. With
+// printStartupValues prints each name and its value on one line, so that scripts can read them. With
 // --json, it prints one JSON object instead. It omits empty values.
 func (a *app) printStartupValues(values []startupValue) error {
 	values = slices.DeleteFunc(values, func(v startupValue) bool { return v.value == "" })

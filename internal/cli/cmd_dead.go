@@ -44,8 +44,8 @@ func (a *app) deadCommand() *cobra.Command {
 	return cmd
 }
 
-// eachLetter calls visit for each dead letter (bad record) of a job. It also passes the dead letter's
-// number, which starts at 1.
+// eachLetter calls the visit function with each dead letter (bad record) of a job, and the letter's
+// number. The numbers start at 1.
 func (conn *connection) eachLetter(ctx context.Context, id string, visit func(int, *pb.DeadLetter) error) error {
 	n := 0
 	for letter, err := range conn.DeadLetters(ctx, id) {
@@ -195,8 +195,8 @@ Parquet rows are exported as JSON.`,
 		if err != nil {
 			return conn.callError(ctx, err)
 		}
-		// Only --overwrite allows replacing an existing file. The file may be an earlier export that
-		// the user has corrected by hand since.
+		// Refuse to replace an existing file unless --overwrite is set. The file may be an earlier export that
+		// the user has corrected by hand.
 		rule := contentRule{func(io.Reader) bool { return overwrite }, ": add --overwrite to replace it"}
 		file, err := a.openFlagFile(ctx, commandFiles{outputs: map[string]string{outputFlag: path}}, outputFlag, rule)
 		if err != nil {
@@ -216,8 +216,8 @@ Parquet rows are exported as JSON.`,
 	})
 }
 
-// exportLetters writes a job's bad records in the format of the job's input. It skips any record that
-// was stored truncated, because the stored part could be mistaken for a whole record.
+// exportLetters writes a job's bad records in the format of the job's input. It skips truncated
+// records, because they could be mistaken for whole records.
 func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to io.Writer) error {
 	layout, err := a.layoutOf(ctx, conn, id)
 	if err != nil {
@@ -282,9 +282,9 @@ func (a *app) layoutOf(ctx context.Context, conn *connection, id string) (l inpu
 	return l, nil
 }
 
-// header returns the start of an exported file: l.skip empty lines, and then the column names, if
-// there are any. The empty lines let the same job read the export, because the job skips the first
-// l.skip lines of each file.
+// header returns the start of an exported file. If the job skips the first lines of each input file,
+// the header starts with that many empty lines. The same job can then read the export. The column
+// names follow, if there are any.
 func (l inputLayout) header() []byte {
 	skipped := bytes.Repeat([]byte{l.dialect.Newline()}, l.skip)
 	if l.names == nil {

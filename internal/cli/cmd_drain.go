@@ -48,8 +48,8 @@ read its whole log from the same store.`,
 	return cmd
 }
 
-// printHandover prints the result of `drain --coordinator`. ends is the coordinator that is stopping,
-// and next is a standby that can take over.
+// printHandover prints the result of `drain --coordinator`. The result names the coordinator that is
+// stopping, and a standby that can take over.
 func (a *app) printHandover(ends, next string) error {
 	if a.json {
 		return a.printJSONLine(&pb.DrainCoordinatorResponse{Ends: ends, Next: next})

@@ -71,8 +71,8 @@ func (a *app) printRunning(running []*pb.RunningBatch) error {
 	return nil
 }
 
-// jobReport returns the text that `get` prints: the job's status, its failure and bad records if it
-// has any, and hints on what to do next.
+// jobReport returns the text that `get` prints. The text shows the job's status, any failure or bad
+// records, and hints on what to do next.
 func jobReport(job *pb.Job, waiting []string) string {
 	var b strings.Builder
 	b.WriteString(view.Job(job, waiting))

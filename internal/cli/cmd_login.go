@@ -122,8 +122,8 @@ func sharesServer(a, b string) bool {
 	return slices.ContainsFunc(strings.Split(a, ","), func(server string) bool { return slices.Contains(known, server) })
 }
 
-// refresh asks the coordinator at the address server for a new certificate, and stores the certificate
-// in own. It does nothing if own has a certificate that is not yet due for renewal.
+// refresh asks a coordinator for a new certificate, and saves it. It does nothing if the current
+// certificate is not yet due for renewal.
 func (a *app) refresh(ctx context.Context, own *identity.Own, server string) error {
 	err := own.Refresh(ctx, "", a.logger(a.stderr), func() (identity.Conn, error) {
 		client, err := dial(server, own.Files())
@@ -144,10 +144,10 @@ type closableConn struct {
 	io.Closer
 }
 
-// useLogin fills o with the certificate and the coordinator addresses that `millrace login` saved. It
-// does nothing if o already has a certificate. It doesn't use the saved certificate if --server is a
-// loopback address other than the saved addresses, because that server probably belongs to another
-// cluster.
+// useLogin copies the saved certificate and coordinator addresses from `millrace login` into the
+// client options. It does nothing if the options already have a certificate. It also ignores the login
+// if --server is a loopback address that the login doesn't list. Such a server probably belongs to
+// another cluster.
 func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	dir, err := loginFolder()
 	if err != nil || o.tls.Set() {

@@ -119,8 +119,8 @@ func parseBatch(args []string) (batchChoice, error) {
 	return which, nil
 }
 
-// replay fetches the chosen batch from the coordinator, runs the batch in this process, and writes the
-// batch's output to out.
+// replay fetches the chosen batch from the coordinator, runs it in this process, and writes its
+// output.
 func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, out *output.Writer) error {
 	var letter *pb.DeadLetter
 	if which.letter > 0 {
@@ -179,8 +179,8 @@ func (a *app) printReplayed(ctx context.Context, o *pb.Outcome, parts []processo
 	return nil
 }
 
-// writeParts writes a batch's output to out. A part that holds raw bytes is copied unchanged. A part
-// that holds records is written in out's format, such as CSV or a table.
+// writeParts writes a batch's output. It copies raw bytes unchanged, and converts records to the
+// writer's format, such as CSV or a table.
 func writeParts(ctx context.Context, parts []processor.Part, out *output.Writer) error {
 	records := out.Records()
 	for _, part := range parts {

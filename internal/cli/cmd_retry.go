@@ -66,8 +66,8 @@ func (a *app) printRetryStarted(summary *pb.Summary) error {
 	return a.print("%s is retrying %s: millrace watch %[1]s\n", id, view.Count(records, "record", "records"))
 }
 
-// printRetried prints the outcome of `millrace retry` after the job has ended, such as how many of the
-// bad records succeeded this time.
+// printRetried prints the outcome of `millrace retry` after the job has ended. For example, it says
+// how many bad records succeeded this time.
 func (a *app) printRetried(r *reporter) error {
 	job, retry := r.summary.GetJob(), r.summary.GetRetry()
 	switch {

@@ -92,7 +92,7 @@ func (a *app) runCommand() *cobra.Command {
 	return cmd
 }
 
-// runOptions are the flags that only `run` has.
+// runOptions are the flags that are specific to `millrace run`.
 type runOptions struct{ runner.Local }
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
@@ -113,15 +113,15 @@ func (o *runOptions) finish() error {
 	return nil
 }
 
-// newJob is the job that the command line of `run`, `submit` or `update` describes.
+// newJob is a job that the user describes on the command line of `run`, `submit` or `update`.
 type newJob struct {
 	*jobflags.Job // nil until parse is called
 	flags         *jobflags.Flags
 	report        reportOptions
 }
 
-// addJobFlags adds the flags that `run`, `submit` and `update` share to cmd. It returns the job that
-// those flags write to.
+// addJobFlags defines the common flags of `run`, `submit` and `update`. Their values are stored in the
+// returned job.
 func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
 	job := &newJob{flags: jobflags.Add(cmd)}
 	addFormatFlag(cmd, &job.report.format)
@@ -140,9 +140,9 @@ func (j *newJob) parse(args []string) (err error) {
 	return nil
 }
 
-// reporterFor creates the reporter that shows a new job's progress and outcome, and opens the
-// destination of the job's result. It also warns about likely mistakes, such as a pipe in --command
-// without --shell. A job with such a mistake could succeed with a wrong result.
+// reporterFor creates the reporter for a new job's progress and outcome. It opens the destination of
+// the job's result. It also warns about likely mistakes, such as a pipe in --command without --shell.
+// A job with such a mistake could succeed with a wrong result.
 func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*reporter, error) {
 	r, err := a.newReporter(ctx, conn, job.Spec, &job.report)
 	if err != nil {

@@ -56,8 +56,8 @@ func (a *app) storeCommand() *cobra.Command {
 	return cmd
 }
 
-// storeSubcommand returns a command whose only argument is a store's folder or URL. The command opens
-// that store with openStore, and passes it to run.
+// storeSubcommand returns a command that takes one argument: a store's folder or URL. The command
+// calls openStore, and passes the opened store to the run function.
 func storeSubcommand(openStore func(context.Context, string) (store.Store, error), run func(context.Context, store.Store) error) *cobra.Command {
 	return &cobra.Command{
 		Args: exactlyOne("which store? Give the coordinator's --store folder or URL"),
@@ -75,8 +75,8 @@ func storeSubcommand(openStore func(context.Context, string) (store.Store, error
 	}
 }
 
-// checkStore looks for damaged and missing objects in a store, and prints a report. It covers both a
-// coordinator's data and the jobs that `millrace run --store` saved.
+// checkStore looks for damaged and missing objects in a store, and prints a report. It checks a
+// coordinator's data, and also any jobs that `millrace run --store` saved.
 func (a *app) checkStore(ctx context.Context, s store.Store) error {
 	report, err := coordinator.Check(ctx, s)
 	if err != nil {
@@ -185,9 +185,9 @@ func (a *app) printStoreReport(r log.Report, runs int) error {
 	return a.print("%s: %s\n", strings.Join(checked, "; "), verdict)
 }
 
-// prepareRestored gives the job log in the restored backup s a new name, which changes all job IDs. It
-// fails if the log is unreadable. Unless force is set, it also fails if the coordinator that wrote the
-// log is still running, because s may then be the live store rather than a backup.
+// prepareRestored renames the job log in a restored backup, which changes all job IDs. It fails if the
+// log is unreadable. It also fails if the log's coordinator is still running, because the store may
+// then be the live one. The --force flag skips that second check.
 func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) error {
 	report, err := coordinator.CheckLog(ctx, s)
 	if err != nil {

@@ -120,7 +120,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	return o
 }
 
-// submit sends the job that the flags and args describe to a cluster, and prints the job's ID. With
+// submit builds a job from the command line, sends it to a cluster, and prints the job's ID. With
 // --wait, it waits for the job and prints the result instead.
 func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitOptions) error {
 	if err := job.parse(args); err != nil {

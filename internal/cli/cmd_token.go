@@ -36,7 +36,6 @@ func (a *app) tokenCommand() *cobra.Command {
 	return cmd
 }
 
-// tokenOptions are the flags of `token create`.
 type tokenOptions struct {
 	ownerOptions
 	client            *clientOptions
@@ -94,8 +93,8 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	return a.print("%s\n", token)
 }
 
-// signToken returns a new token, signed by a coordinator. With --ca FOLDER, it signs the token locally
-// instead, with the certificate authority's key in FOLDER.
+// signToken asks a coordinator to sign a new token. With --ca FOLDER, it signs the token locally
+// instead, using the certificate authority's key in FOLDER.
 func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err error) {
 	if o.ca != "" {
 		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Valid: o.valid}
@@ -133,14 +132,16 @@ func (o *tokenOptions) gossipKeys() ([]byte, error) {
 	return keys, err
 }
 
-// readToken returns arg if arg is a token or is empty. Otherwise it reads the token from the file
-// named arg. A file keeps the token out of the command line, which other users can see with ps.
+// readToken returns the token that a command-line argument gives. The argument is either the token
+// itself or the path of a token file. An empty argument gives an empty token. A file keeps the token
+// out of the command line, which other users can see with ps.
 func readToken(arg string) (string, error) {
 	if token := strings.TrimSpace(arg); arg == "" || strings.HasPrefix(token, identity.TokenPrefix) {
 		return token, nil
 	}
 	file, err := os.Open(arg)
-	if err != nil { // the error leaves out the argument, which may be a secret token with a typo
+	if err != nil {
+		// Keep the argument out of the message, because it may be a secret token with a typo.
 		return "", usage("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, errors.Unwrap(err))
 	}
 	defer file.Close()

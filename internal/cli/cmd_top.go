@@ -65,7 +65,7 @@ func (a *app) top(ctx context.Context, conn *connection, every time.Duration) er
 	}
 }
 
-// clusterState returns the jobs that have not ended, and the workers.
+// clusterState returns the cluster's workers and its unfinished jobs.
 func (conn *connection) clusterState(ctx context.Context) (view.Cluster, error) {
 	polling := conn.AllowStale()
 	jobs, err := polling.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true})

@@ -42,7 +42,7 @@ with the key in the printed address.`,
 	return cmd
 }
 
-// serveWeb serves the web page about jobs and workers at the address listen, until ctx is cancelled.
+// serveWeb serves the web page about jobs and workers until ctx is cancelled.
 func (a *app) serveWeb(ctx context.Context, conn *connection, listen string) error {
 	at, err := net.Listen("tcp", listen)
 	if err != nil {

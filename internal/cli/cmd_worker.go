@@ -75,14 +75,15 @@ func (a *app) workerCommand() *cobra.Command {
 	completeFiles(cmd)
 	for _, name := range []string{"data-root", "temp-dir"} {
 		if err := cmd.MarkFlagDirname(name); err != nil {
-			panic(err) // MarkFlagDirname fails only if cmd has no flag with this name
+			// This is a bug: cmd has no flag with this name.
+			panic(err)
 		}
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.runWorker(cmd.Context(), config) }
 	return cmd
 }
 
-// addWorkerFlags adds a worker's flags to cmd, and returns the configuration that the flags write to.
+// addWorkerFlags adds a worker's flags to cmd. Their values are stored in the returned configuration.
 // After the flags are parsed, call workerConfig to fill in the remaining fields.
 func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	c := &server.Config{
@@ -181,9 +182,8 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 	return nil
 }
 
-// stopError returns the error for a worker that stopped without finishing a drain. If a signal
-// cancelled ctx, the error has that signal's exit status. Otherwise stopError returns err with exit
-// status 1.
+// stopError returns the error to report when a worker stops without finishing a drain. If a signal
+// stopped the worker, the exit status is that of the signal. Otherwise the exit status is 1.
 func (a *app) stopError(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, nil}

@@ -34,9 +34,9 @@ const (
 	windowBytes = 4 << 20
 )
 
-// The temporary store keeps the outputs of batches in memory, up to 1/storeShare of the worker's memory
-// and at most maxStoreMemory bytes. Further outputs go to a folder. The limit is low because Go's heap
-// grows to three times its live data before a garbage collection.
+// The temporary store keeps the outputs of batches in memory until it reaches a limit. Further outputs
+// go to a folder. The limit is the worker's memory divided by storeShare, but at most maxStoreMemory
+// bytes. It is low because Go's heap grows to three times its live data before a garbage collection.
 const (
 	storeShare     = 8
 	maxStoreMemory = 16 << 20
@@ -51,11 +51,11 @@ type Config struct {
 	// Folder holds temporary files, and outputs that don't fit in memory. The folder must exist, and the
 	// caller removes it.
 	Folder string
-	// Store keeps the job's progress, so that another process can continue the job. Only this cluster
-	// may use the store. If Store is nil, the progress is lost when this process ends.
+	// Store keeps the job's progress, so that another process can continue the job. Two clusters must not
+	// use the same store at once. If Store is nil, the progress is lost when this process ends.
 	Store store.Store
-	// Resumable splits a query into several batches even if one batch would be faster, so that an
-	// interrupted run can continue from the finished batches.
+	// Resumable splits a query into several batches even if one batch would be faster. An interrupted run
+	// can then keep its finished batches.
 	Resumable bool
 	// Labels are the worker's labels. They should include every label that the job requires.
 	Labels map[string]string
@@ -64,7 +64,7 @@ type Config struct {
 	// ProgramOutput receives the standard error of the job's programs while they run. ProgramOutput may
 	// be nil.
 	ProgramOutput func(*pb.LogEntry)
-	// Functions are the Go functions that are compiled into this binary, for a job's stages to call.
+	// Functions are the Go functions in this binary that a job's stages can call.
 	Functions *function.Registry
 	// WarmSQL opens DuckDB at startup instead of at the first query. Set it if the job has a query.
 	WarmSQL bool
@@ -110,7 +110,7 @@ func (c *Cluster) Wait(ctx context.Context) error {
 	}
 }
 
-// Cancel tells the coordinator and the worker to stop, by cancelling the context that Alive returns. The
+// Cancel tells the coordinator and the worker to stop. It cancels the context that Alive returns. The
 // caller must still call Close.
 func (c *Cluster) Cancel(cause error) { c.cancel(cause) }
 
@@ -168,8 +168,8 @@ func (c *Cluster) persist(config *coordinator.Config) {
 	}
 }
 
-// ErrTakenOver means that the cluster has stopped because another process has taken over Config.Store.
-// It is then the cause of the context that Cluster.Alive returns.
+// ErrTakenOver means that another process has taken over Config.Store. The cluster then stops, and
+// cancels its Alive context with this error as the cause.
 var ErrTakenOver = errors.New("another process started the same job and has taken it over")
 
 // join creates the worker and the client. Each has its own connection to the coordinator, so that
@@ -209,8 +209,8 @@ func (c *Cluster) dial() (*grpc.ClientConn, error) {
 	)
 }
 
-// start runs a part of the cluster (the coordinator, the gRPC server or the worker) in a goroutine. When
-// any part ends, the whole cluster stops.
+// start runs one part of the cluster in a goroutine. The parts are the coordinator, the gRPC server
+// and the worker. When any part ends, the whole cluster stops.
 func (c *Cluster) start(name string, part func() error) {
 	c.parts++
 	go func() {
@@ -235,8 +235,8 @@ func (c *Cluster) Close() error {
 	return errors.Join(faults...)
 }
 
-// withoutShutdown returns err without the errors that merely result from Close. err may be several
-// joined errors.
+// withoutShutdown removes the errors that Close itself causes from err, and returns the rest. It also
+// looks inside joined errors.
 func withoutShutdown(err error) error {
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
 		var left []error
@@ -251,7 +251,6 @@ func withoutShutdown(err error) error {
 	return err
 }
 
-// isShutdown reports whether err merely results from Close.
 func isShutdown(err error) bool {
 	return errors.Is(err, errClosed) || errors.Is(err, context.Canceled) || errors.Is(err, grpc.ErrServerStopped)
 }

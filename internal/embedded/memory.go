@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// A worker's default memory limit is the fraction memoryShare of the free memory, but at least
+// By default, a worker may use a fraction (memoryShare) of the free memory, but at least
 // minDefaultMemory bytes. A local run's default is also capped at maxDefaultMemory bytes, which keeps
 // the whole process under 1 GiB.
 const (
@@ -18,8 +18,8 @@ const (
 	minDefaultMemory = 64 << 20
 )
 
-// DefaultMemory returns the default memory limit of a local run, in bytes. It is FreeMemory, but at
-// most 768 MiB.
+// DefaultMemory returns the default memory limit of a local run, in bytes. The limit is the result of
+// FreeMemory, capped at 768 MiB.
 func DefaultMemory() int64 { return min(FreeMemory(), maxDefaultMemory) }
 
 // FreeMemory returns the default memory limit of a cluster's worker, in bytes. The limit is 70 % of the
@@ -30,9 +30,9 @@ func FreeMemory() int64 {
 	return int64(max(float64(free)*memoryShare, minDefaultMemory)) &^ (1<<20 - 1)
 }
 
-// groupMemory returns how many more bytes this process may use under the limits of its cgroup (version
-// 2) and of the parent cgroups. self is the path of /proc/self/cgroup, and root is the cgroup mount
-// point. Without a limit, it returns math.MaxInt64.
+// groupMemory returns how many more bytes this process may use before it reaches a cgroup (version 2)
+// limit. The limits of parent cgroups count too. If there is no limit, it returns math.MaxInt64.
+// Outside tests, the arguments are /proc/self/cgroup and /sys/fs/cgroup.
 func groupMemory(self, root string) int64 {
 	left := int64(math.MaxInt64)
 	data, err := os.ReadFile(self)
@@ -65,8 +65,8 @@ func readNumber(path string) int64 {
 	return n
 }
 
-// availableMemory returns the bytes that the machine can allocate without swapping, or math.MaxInt64 if
-// that is unknown. path is the path of /proc/meminfo.
+// availableMemory returns how many bytes the machine can allocate without swapping. It returns
+// math.MaxInt64 if the number is unknown. Outside tests, the argument is /proc/meminfo.
 func availableMemory(path string) int64 {
 	file, err := os.Open(path)
 	if err != nil {

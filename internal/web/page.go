@@ -50,8 +50,8 @@ type htmlCell struct {
 	Right      bool
 }
 
-// htmlTableOf converts a view.Table for the HTML template. If link is not nil, the first cell of each
-// row becomes a link, whose URL is link(text of the cell).
+// htmlTableOf converts a view.Table for the HTML template. If the link function is not nil, the first
+// cell of each row becomes a link. The function receives the cell's text and returns the URL.
 func htmlTableOf(t *view.Table, link func(string) string) *htmlTable {
 	shown := t.Shown()
 	v := &htmlTable{}

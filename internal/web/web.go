@@ -25,9 +25,9 @@ type Site struct {
 	// Key is the secret that every request must include in its URL.
 	Key    string
 	Client *api.Client
-	// State returns the cluster's workers and the jobs that have not ended.
+	// State returns the cluster's workers and its unfinished jobs.
 	State func(context.Context) (view.Cluster, error)
-	// JobReport returns the text that `millrace get` prints for a job. The parameter waiting lists the
+	// JobReport returns the text that `millrace get` prints for a job. Its second argument lists the
 	// reasons why the job is waiting.
 	JobReport func(job *pb.Job, waiting []string) string
 	// CallError takes the error of a failed call to the coordinator, and adds advice for the user.
@@ -37,8 +37,8 @@ type Site struct {
 // Home returns the URL path of the home page, which includes the secret key.
 func (s *Site) Home() string { return "/" + s.Key + "/" }
 
-// Handler serves the site's pages. The URL path of each page must start with the secret s.Key. The key
-// is in the path because a cookie would leak it: browsers send a cookie to every port of a host.
+// Handler serves the site's pages. The URL path of each page must start with the secret key. A cookie
+// would leak the key, because browsers send a cookie to every port of a host.
 func (s *Site) Handler() http.Handler {
 	pages := http.StripPrefix("/"+s.Key, s.pages())
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -48,7 +48,7 @@ func (s *Site) Handler() http.Handler {
 		host := (&url.URL{Host: r.Host}).Hostname()
 		first, _, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
 		switch {
-		// Accept only local host names. This stops DNS rebinding, where an attacker's name resolves to
+		// Reject host names that are not local. This stops DNS rebinding, where an attacker's name resolves to
 		// this machine.
 		case !identity.IsLocal(net.JoinHostPort(host, "")):
 			http.Error(w, "use the address that millrace web printed", http.StatusMisdirectedRequest)
@@ -73,8 +73,8 @@ func (s *Site) isKey(key string) bool {
 	return subtle.ConstantTimeCompare([]byte(key), []byte(s.Key)) == 1
 }
 
-// pages returns the router for the site's pages. It expects requests whose secret key has already been
-// checked and removed from the path.
+// pages returns the router for the site's pages. The caller must first check the secret key and remove
+// it from the request's path.
 func (s *Site) pages() http.Handler {
 	mux := http.NewServeMux()
 	handle := func(pattern string, build func(*http.Request) (*page, error)) {

@@ -19,8 +19,8 @@ import (
 )
 
 // claim is an object in the store that records which unfinished job uses a --key or an output folder. A
-// run of a different job that needs the same key or folder reads the claim to find and remove the
-// earlier job. The methods hold, release and delete do nothing on a nil claim.
+// later job may need the same key or folder. The runner then reads the claim to find and remove the
+// earlier job. On a nil claim, hold(), release() and delete() do nothing.
 type claim struct {
 	Folder string // the job's folder in the store
 	Spec   string // the hash of the job's spec
@@ -39,8 +39,8 @@ type claim struct {
 const maxClaimBytes = 64 << 10
 
 // makeClaim returns the claim on this job's --key or output folder, but doesn't store the claim. The
-// claim is nil if the job needs no claim. If a different job has claimed the key or folder and is no
-// longer running, makeClaim first removes that job from the store.
+// claim is nil if the job needs no claim. If a different, stopped job holds the key or folder, makeClaim
+// first removes that job from the store.
 func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string) (*claim, error) {
 	spec, err := deterministic.Marshal(r.spec)
 	c := &claim{Folder: folder, Spec: fmt.Sprintf("%x", sha256.Sum256(spec)), Stream: r.spec.GetFollow() != nil, store: all}
@@ -74,9 +74,12 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 		return nil, invalid("--key %q belongs to a different job, which process %d on %s may still be running: let that command finish, or choose another --key",
 			key, old.Process, cmp.Or(old.Host, "another machine"))
 	default:
-		return nil, nil // another job may be using the output folder: run without a claim, and fail later if its files are there
+		// Another job may be using the output folder, so run without a claim. This job fails later if it
+		// finds the other job's files there.
+		return nil, nil
 	}
-	if c.Stream && key == "" { // a stream claims only its key, because its output files are never removed
+	// A stream needs no claim on its output folder, because its output files are never removed.
+	if c.Stream && key == "" {
 		return nil, err
 	}
 	return c, err
@@ -99,8 +102,8 @@ func readClaim(ctx context.Context, from store.Store, name string) (*claim, erro
 	return c, nil
 }
 
-// mayBeRunning reports whether the process that stored the claim may still be running. host is this
-// machine's name. A process on another machine can't be checked, so it counts as running.
+// mayBeRunning reports whether the process that stored the claim may still be running. The caller passes
+// this machine's host name. A process on another machine can't be checked, so it counts as running.
 func (c *claim) mayBeRunning(host string) bool {
 	if c.Process == 0 {
 		return false
@@ -149,8 +152,8 @@ func (c *claim) delete(ctx context.Context) error {
 	return c.store.Delete(ctx, c.name)
 }
 
-// removeJob deletes the claim's job from the store, then the job's uncommitted output files, and then
-// the claim.
+// removeJob deletes the claim's job from the store. Then it deletes the job's uncommitted output files,
+// and finally the claim.
 func (c *claim) removeJob(ctx context.Context) error {
 	if err := store.DeleteAll(ctx, c.store, c.Folder+"/"); err != nil {
 		return err

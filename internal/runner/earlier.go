@@ -35,8 +35,8 @@ func resultInputs(spec *pb.JobSpec) []string {
 }
 
 // copyResults downloads each earlier result that the job reads (job:ID) to a file in folder, and changes
-// r.spec to read these files. It returns a second spec that lists only these files, so that the caller
-// can upload them.
+// r.spec to read these files. It returns a second spec that lists the downloaded files, for the caller to
+// upload.
 func (r *run) copyResults(ctx context.Context, folder string) (*pb.JobSpec, error) {
 	copies := &pb.JobSpec{Source: &pb.Source{}, Tables: map[string]string{}}
 	for _, name := range resultInputs(r.spec) {
@@ -59,8 +59,8 @@ func (r *run) copyResults(ctx context.Context, folder string) (*pb.JobSpec, erro
 	return copies, nil
 }
 
-// copyResult waits for the job that name refers to (job:ID), and writes the job's result to a new file
-// in folder. It returns the file's path.
+// copyResult waits for an earlier job, whose name has the form job:ID. It writes that job's result to a
+// new file in the given folder, and returns the file's path.
 func (r *run) copyResult(ctx context.Context, name, folder string) (path string, err error) {
 	id := strings.TrimPrefix(name, ResultPrefix)
 	var job *pb.Job
@@ -90,9 +90,9 @@ func (r *run) copyResult(ctx context.Context, name, folder string) (path string,
 	return path, errors.Join(to.WriteResult(job, result), file.Close())
 }
 
-// copyFormat returns the file format in which to save a downloaded result, or "" to save lines and raw
-// bytes unchanged. Arrow records are saved as Parquet, which is smaller, unless Parquet would change
-// their column types.
+// copyFormat returns the file format in which to save a downloaded result. It returns "" for lines and
+// raw bytes, which are saved unchanged. Arrow records are saved as Parquet to save space, unless Parquet
+// would change their column types.
 func copyFormat(header *pb.ResultHeader) string {
 	switch produced := header.GetFormat(); {
 	case produced == pb.Format_FORMAT_ARROW && fitsParquet(header.GetColumns()):

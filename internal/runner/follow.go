@@ -16,10 +16,10 @@ import (
 )
 
 // follow watches the job in r.latest until the job ends, and writes the result to r.Output. The returned
-// error describes how the job ended. Run, Submit, Follow and Retry all call follow.
+// error describes how the job ended.
 //
-// ctx ends when the user interrupts. The second context, calls, is for requests to the coordinator. It
-// can outlive ctx, so that follow still sees the end of a job that the interruption has cancelled.
+// The first context ends when the user interrupts. The second context is for requests to the coordinator.
+// It can outlive the first, so that the runner still sees an interrupted job end.
 func (r *run) follow(ctx, calls context.Context) error {
 	job := r.latest.Load()
 	id := job.GetId()
@@ -29,7 +29,8 @@ func (r *run) follow(ctx, calls context.Context) error {
 	go func() { watched <- r.watch(watching, id) }()
 
 	var readErr error
-	if r.readsResult() && !job.GetKept() { // read now: a job whose result isn't stored waits for its reader
+	// If the result isn't stored, the job waits for a reader. So read the result while the job runs.
+	if r.readsResult() && !job.GetKept() {
 		readErr = r.readResult(calls, job)
 		if r.Output.Err() != nil {
 			r.cancel(calls, "the result could not be written")
@@ -54,7 +55,8 @@ func (r *run) follow(ctx, calls context.Context) error {
 	return cmp.Or(r.outcome(ctx, job, readErr), r.report(calls, job))
 }
 
-// stillRuns asks the coordinator whether a job has yet to end, because the watch may lag behind.
+// stillRuns asks the coordinator whether a job is still running. The status in r.latest may be out of
+// date.
 func (r *run) stillRuns(calls context.Context, id string) bool {
 	job, err := r.client.Get(calls, id)
 	return err == nil && !api.Ended(job.GetState())
@@ -70,7 +72,7 @@ func (r *run) readFailed(id string, err error) error {
 }
 
 // readsResult reports whether the client reads the job's result from the coordinator. It is false if the
-// workers write the result, if r.Output is nil, or if r.Explain is set.
+// workers write the result, if the caller wants no result, or if the job is only planned.
 func (r *run) readsResult() bool {
 	return r.Output != nil && !r.Explain && !WorkersWriteResult(r.spec)
 }
@@ -103,9 +105,9 @@ func (r *run) readResult(calls context.Context, job *pb.Job) error {
 	return read()
 }
 
-// outcome returns the error that best explains how a job ended, or nil. readErr is the error from
-// reading the result. The job's own failure takes precedence over readErr, because a failed job also
-// makes the read fail.
+// outcome returns the error that best explains how a job ended, or nil. The job's own failure takes
+// precedence over an error from reading the result (readErr), because a failed job also makes the read
+// fail.
 func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 	switch {
 	case r.Output != nil && r.Output.Err() != nil:
@@ -122,8 +124,8 @@ func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 	return nil
 }
 
-// failureError returns the error of a failed job. subject starts the message, such as "the job" or "the
-// retry".
+// failureError returns the error of a failed job. The message starts with the given subject, such as "the
+// job" or "the retry".
 func failureError(subject string, job *pb.Job) error {
 	return &api.Error{Code: api.Failed, Message: subject + " failed: " + job.GetFailure().GetMessage(), Failure: job.GetFailure()}
 }
@@ -137,8 +139,9 @@ func cancelledError(job *pb.Job) error {
 	return api.Errorf(api.Cancelled, "the job was %s", state)
 }
 
-// report adds details after a job has ended. If r.Explain is set, it stores the job's plan in r.summary.
-// Otherwise it emits a note on dropped late records and, if r.WantDeadLetters is set, the dead letters.
+// report adds details after a job has ended. If the job was only planned, it stores the plan in
+// r.summary. Otherwise it emits a note about any dropped late records. It also emits the dead letters if
+// the caller wants them.
 func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 	if r.Explain && isDone(job) {
 		r.summary.Explanation, err = r.client.Explain(calls, job.GetId())
@@ -220,8 +223,8 @@ func (r *run) cancel(calls context.Context, reason string) {
 	}
 }
 
-// cancelAfter handles an interruption: it emits a "cancelling" event now, and cancels the job after
-// delay.
+// cancelAfter handles an interruption: it emits a "cancelling" event now, and cancels the job after the
+// given delay.
 func (r *run) cancelAfter(ctx, calls context.Context, delay time.Duration) {
 	time.AfterFunc(delay, func() { r.cancel(calls, context.Cause(ctx).Error()) })
 	r.emitActivity(&pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_CANCELLING})

@@ -52,8 +52,8 @@ func importsOf(text string) (names []string) {
 	return names
 }
 
-// moduleFiles returns the files of a Python module or package: path+".py" if that file exists, and
-// otherwise all files in the folder at path.
+// moduleFiles returns the files of a Python module or package. If path+".py" exists, that file is the
+// module. Otherwise moduleFiles returns all files in the folder at path.
 func moduleFiles(path string) (files []string) {
 	if info, err := os.Stat(path + ".py"); err == nil && info.Mode().IsRegular() {
 		return []string{path + ".py"}

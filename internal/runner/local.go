@@ -79,8 +79,8 @@ func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
 	return nil
 }
 
-// runEmbedded starts a coordinator and a worker, runs the job on them, and stops them. folder
-// holds the temporary files.
+// runEmbedded starts a coordinator and a worker, runs the job on them, and stops them. Temporary files go
+// into the given folder.
 func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err error) {
 	if err := r.copyPipes(ctx, folder); err != nil {
 		return err
@@ -136,14 +136,16 @@ func (r *run) runOnce(ctx, calls context.Context) error {
 	return r.follow(ctx, calls)
 }
 
-// console connects a streaming job to standard input and to r.Output. resumable is true if a later run
-// can continue the stream from a store.
+// console connects a streaming job to standard input and to r.Output. The parameter resumable says
+// whether a later run can continue the stream from a store.
 func (r *run) console(ctx context.Context, resumable bool) *agent.Console {
 	c := &agent.Console{Results: &sinks.Writer{To: r.Output, Format: r.spec.GetSink().GetFormat()}, Resumable: resumable}
 	if r.spec.GetSource().GetStdin() {
 		c.Input = sources.NewPipe(r.Stdin)
 	}
-	if !resumable { // no later run continues the stream, so write its unfinished time windows when interrupted
+	// If no later run can continue the stream, an interruption makes it write its unfinished time
+	// windows.
+	if !resumable {
 		c.Stop = ctx.Done()
 	}
 	return c

@@ -10,7 +10,7 @@ import (
 )
 
 // peakMemory returns the peak memory of this process and of its largest child process, in bytes.
-// getrusage includes the parent's peak in a child's peak. So the result child is 0 (unknown) unless a
+// getrusage includes the parent's peak in a child's peak. So the second result is 0 (unknown) unless a
 // child process used more memory than this process.
 func peakMemory() (own, child int64) {
 	own, child = maxResident(unix.RUSAGE_SELF), maxResident(unix.RUSAGE_CHILDREN)
@@ -23,8 +23,9 @@ func peakMemory() (own, child int64) {
 	return own, child
 }
 
-// peakOfStatus reads a process's peak memory, in bytes, from Linux's /proc/PID/status file at path. It
-// returns 0 if that fails. Unlike getrusage, this file doesn't include the peak of the parent process.
+// peakOfStatus returns the peak memory, in bytes, that a Linux /proc/PID/status file reports. It returns
+// 0 if the file is unreadable. Unlike getrusage, this file doesn't include the peak of the parent
+// process.
 func peakOfStatus(path string) int64 {
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -39,15 +40,16 @@ func peakOfStatus(path string) int64 {
 	return 0
 }
 
-// maxResident returns the peak resident memory that getrusage reports, in bytes. who is RUSAGE_SELF or
-// RUSAGE_CHILDREN.
+// maxResident returns the peak resident memory that getrusage reports, in bytes. Pass RUSAGE_SELF to
+// measure this process, or RUSAGE_CHILDREN to measure its largest child.
 func maxResident(who int) int64 {
 	var usage unix.Rusage
 	if unix.Getrusage(who, &usage) != nil {
 		return 0
 	}
+	// Apple's systems report bytes. Other systems report kilobytes.
 	if runtime.GOOS == "darwin" || runtime.GOOS == "ios" {
-		return int64(usage.Maxrss) // these systems report bytes, and the others kilobytes
+		return int64(usage.Maxrss)
 	}
 	return int64(usage.Maxrss) << 10
 }

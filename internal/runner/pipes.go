@@ -54,8 +54,7 @@ func pipeInputs(spec *pb.JobSpec) map[string]string {
 }
 
 // copyPipes copies the job's standard input and pipes to files in folder, and changes r.spec to read
-// these files. A streaming job (one with Follow in its spec) is the exception: it reads standard input
-// directly.
+// these files. A streaming job is the exception: it reads standard input directly.
 func (r *run) copyPipes(ctx context.Context, folder string) error {
 	s, pipes := ensureSource(r.spec), pipeInputs(r.spec)
 	isStream := r.spec.GetFollow() != nil
@@ -170,8 +169,8 @@ func (r *run) restoreNames(job *pb.Job) {
 	}
 }
 
-// redirectedFile returns the path of the file that standard input is redirected from. It returns false
-// unless that file is a regular file and nothing has been read from it yet.
+// redirectedFile returns the path of the file that standard input is redirected from. The file must be a
+// regular file that is still unread. Otherwise redirectedFile returns false.
 func redirectedFile(stdin *os.File) (string, bool) {
 	path, err := os.Readlink(fmt.Sprintf("/proc/self/fd/%d", stdin.Fd()))
 	if err != nil {

@@ -1,6 +1,6 @@
 // Package runner starts a job, follows it and reads its result, in this process or on a cluster. It
 // decides when a result is read, what an interruption does, and which error describes the outcome. It
-// reports everything as events; printing them and choosing an exit status is up to the caller.
+// reports everything as events. The caller prints the events and chooses an exit status.
 //
 // [Run], [Submit], [Follow] and [Retry] differ only in how they obtain a job. The last event of each
 // call is an End event, which describes the error that the call returns. Cancelling the context
@@ -55,7 +55,7 @@ type run struct {
 	started time.Time
 	summary *pb.Summary            // the content of the final event, filled in as the call proceeds
 	latest  atomic.Pointer[pb.Job] // the job's last known status
-	// undelivered means that the job is done, but its result didn't reach Output.
+	// The job is done, but its result didn't reach Output.
 	undelivered bool
 
 	emitting sync.Mutex
@@ -74,14 +74,15 @@ func Follow(ctx context.Context, client *api.Client, id string, o Options) error
 		return r.end(ctx, orInterrupted(ctx, err))
 	}
 	r.started = job.GetSubmitted().AsTime()
-	if job.GetEnded() != nil { // exclude the time since the job ended from its wall time
+	// Shift the start, so that the wall time stops at the job's end.
+	if job.GetEnded() != nil {
 		r.started = r.started.Add(time.Since(job.GetEnded().AsTime()))
 	}
 	return r.end(ctx, r.followOnCluster(ctx, job, false))
 }
 
-// Retry runs the failed or unfinished work of an ended job again. If wait is true, it then follows the
-// job as Follow does.
+// Retry runs the failed or unfinished work of an ended job again. If the parameter wait is true, Retry
+// then waits for the job to end, as Follow does.
 func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Options) error {
 	r := newRun(client, nil, o)
 	r.started = time.Now()
@@ -99,7 +100,8 @@ func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Opti
 	switch last := r.latest.Load(); {
 	case last.GetFailure() != nil:
 		outcome.Folder, outcome.Whole = "", false
-		if err == nil { // a job returns to the state done even if the retry of its dead letters fails
+		// A failed retry of dead letters leaves the job done, so followOnCluster returns no error for it.
+		if err == nil {
 			err = failureError("the retry", last)
 		}
 	case isDone(last):
@@ -135,8 +137,9 @@ func (r *run) emitProgramOutput(entry *pb.LogEntry) {
 // activityInterval is the time between two progress events of a client-side activity, such as an upload.
 const activityInterval = 100 * time.Millisecond
 
-// startActivity reports the progress of a client-side activity, such as an upload. It calls current to
-// get the progress, and emits that progress every activityInterval and once more when stop is called.
+// startActivity reports the progress of a client-side activity, such as an upload. It gets the progress
+// from the given function, and emits an event every activityInterval. Calling the returned function emits
+// one last event.
 func (r *run) startActivity(current func() *pb.Activity) (stop func()) {
 	return background(context.Background(), func(ctx context.Context) {
 		for ticks := time.Tick(activityInterval); ; {
@@ -151,7 +154,7 @@ func (r *run) startActivity(current func() *pb.Activity) (stop func()) {
 	})
 }
 
-// background runs task in a goroutine. The returned function cancels the task's context, and waits for
+// background runs a task in a goroutine. The returned function cancels the task's context, and waits for
 // the task to return.
 func background(ctx context.Context, task func(context.Context)) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
@@ -183,7 +186,7 @@ func SetError(summary *pb.Summary, code api.Code, err error) {
 	summary.Error, summary.ErrorCode = api.Clip(err.Error(), maxTextBytes), code.String()
 }
 
-// orInterrupted returns err, but replaces a non-nil err with context.Cause(ctx) if ctx has ended.
+// orInterrupted returns context.Cause(ctx) if err is non-nil and ctx has ended. Otherwise it returns err.
 func orInterrupted(ctx context.Context, err error) error {
 	if err != nil && ctx.Err() != nil {
 		return context.Cause(ctx)

@@ -29,7 +29,7 @@ const (
 	// storedKeepFor is how long the store keeps an ended job. Ten years means in practice that the job
 	// stays until a run removes it.
 	storedKeepFor = 10 * 365 * 24 * time.Hour
-	// cleanupTimeout limits the time for removing a job, or releasing its claim, when a run ends.
+	// cleanupTimeout limits how long an ending run may take to remove its job or release its claim.
 	cleanupTimeout = time.Minute
 )
 
@@ -86,7 +86,7 @@ func (r *run) openStored(ctx context.Context, local Local) (*storedRun, error) {
 }
 
 // jobIdentity returns bytes that are equal for two runs of the same job on the same files. A stream's
-// identity covers only the working directory and the stream's name, source and sink. So a stream with a
+// identity consists of the working directory and the stream's name, source and sink. So a stream with a
 // changed query replaces the earlier stream.
 func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte, error) {
 	workDir, err := filepath.Abs(".")
@@ -106,7 +106,7 @@ func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte,
 		parts = append(parts, &pb.Plan{Fragments: files})
 	}
 	for _, table := range api.Tables(spec) {
-		// if the table is missing, the job fails later and says so
+		// Skip a missing table. The job fails later and reports it.
 		if files, err := source.List(ctx, table.GetSource(), source.Options{}); err == nil {
 			parts = append(parts, &pb.Plan{Fragments: files})
 		}
@@ -125,7 +125,7 @@ func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte,
 func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error {
 	err := cluster.Wait(ctx)
 	if err == nil {
-		// An interruption waits for the submission, because the claim needs the job's ID.
+		// Finish the submission even after an interruption, because the claim needs the job's ID.
 		err = orInterrupted(cluster.Alive(), s.resume(cluster.Alive()))
 	}
 	if err == nil {
@@ -147,7 +147,7 @@ func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error
 
 // resume submits the job, or finds the job of an earlier run and retries its unfinished work.
 func (s *storedRun) resume(ctx context.Context) error {
-	// The claim comes first, so that a killed process never leaves a job without one.
+	// Store the claim before the job, so that a killed process never leaves an unclaimed job.
 	if err := s.claim.hold(ctx, ""); err != nil {
 		return err
 	}
@@ -210,7 +210,9 @@ func (s *storedRun) resumeStream(ctx context.Context) error {
 		s.notef("continuing from the last checkpoint of job %s", replaced.GetId())
 	}
 	err = s.submit(ctx, keyAfter(earlier), keep, api.Replacing(replaced.GetId()))
-	for _, old := range earlier[1:] { // keep earlier[0], because keyAfter derives the new job's key from its ID
+	// Remove the older jobs that have ended. Keep the replaced job. Also keep earlier[0], because the new
+	// job's key contains the ID of earlier[0].
+	for _, old := range earlier[1:] {
 		if err == nil && old != replaced && api.Ended(old.GetState()) {
 			err = s.client.Remove(ctx, old.GetId())
 		}
@@ -218,7 +220,7 @@ func (s *storedRun) resumeStream(ctx context.Context) error {
 	return err
 }
 
-// keyAfter returns the idempotency key for a stream's next job. earlier lists the stream's previous
+// keyAfter returns the idempotency key for a stream's next job. The caller passes the stream's previous
 // jobs, newest first.
 func keyAfter(earlier []*pb.Job) string {
 	if len(earlier) == 0 {
@@ -227,9 +229,9 @@ func keyAfter(earlier []*pb.Job) string {
 	return storedKey + "-after-" + earlier[0].GetId()
 }
 
-// hasWorkLeft reports whether an ended job has work that a run should retry. A job in the state done can
-// only have bad records left. These aren't retried if the user passed --allow-bad, or if the workers
-// have already written the output files.
+// hasWorkLeft reports whether an ended job has work that a run should retry. If the job is done, that
+// work is its bad records. These aren't retried if the user passed --allow-bad, or if the workers have
+// already written the output files.
 func (s *storedRun) hasWorkLeft(job *pb.Job) bool {
 	return job.GetRetriable() && (!isDone(job) || s.readsResult() && !s.local.AllowBad)
 }

@@ -105,8 +105,9 @@ func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOptio
 	return err
 }
 
-// checkClusterInputs returns an error if a cluster's workers couldn't read one of the job's inputs: a
-// pipe, or the result of an earlier job. upload is true if the user passed --upload.
+// checkClusterInputs returns an error if the job has an input that can't reach a cluster's workers. It
+// checks pipes and the results of earlier jobs. The parameter upload says whether the user passed
+// --upload.
 func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 	isStream := spec.GetFollow() != nil
 	for pipe := range pipeInputs(spec) {
@@ -170,8 +171,7 @@ func ensureSource(spec *pb.JobSpec) *pb.Source {
 	return spec.Source
 }
 
-// replaceInput replaces one path with another in the job's input files and tables. old is the path to
-// replace.
+// replaceInput replaces an old path with a new one in the job's input files and tables.
 func replaceInput(spec *pb.JobSpec, old, path string) {
 	for i, file := range spec.GetSource().GetFiles() {
 		if file == old {

@@ -22,13 +22,12 @@ import (
 const (
 	// cancelTimeout limits the time for cancelling a job whose upload has failed.
 	cancelTimeout = 5 * time.Second
-	// maxReasonBytes limits the length of the reason that is sent when a job is cancelled after a failed
-	// upload.
+	// maxReasonBytes limits the length of the cancellation reason after a failed upload.
 	maxReasonBytes = 1_000
 )
 
-// submitWithUploads submits the job and uploads files. If the upload fails, the job is cancelled. folder
-// holds the temporary copies of pipes and of earlier jobs' results.
+// submitWithUploads submits the job and uploads the given files. If the upload fails, the job is
+// cancelled. The given folder holds the temporary copies of pipes and earlier results.
 func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.Upload, folder string) (err error) {
 	declared := files
 	if s.Key != "" {
@@ -56,7 +55,7 @@ func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.U
 	return err
 }
 
-// withGracePeriod returns a context that ends later than ctx. grace is the delay between the two ends.
+// withGracePeriod returns a context that outlives ctx by the given grace period.
 func withGracePeriod(ctx context.Context, grace time.Duration) (context.Context, func()) {
 	longer, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, func() { time.AfterFunc(grace, func() { cancel(context.Cause(ctx)) }) })
@@ -97,7 +96,9 @@ func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, 
 		if !isCopy {
 			continue
 		}
-		if file.GetPath() == copyPath { // if the paths differ, copyPath is a link to the user's file, whose path is stable
+		// Only a real copy needs a new path. A link to the user's file is already listed under that
+		// file's stable path.
+		if file.GetPath() == copyPath {
 			sum, err := hashFile(copyPath)
 			if err != nil {
 				return nil, err
@@ -151,7 +152,8 @@ func collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Upload, error)
 			u.add(uploadOf(f))
 		}
 	}
-	if spec.GetFollow() == nil { // a stream reloads its tables when they change, so it can't use uploaded copies
+	// A stream can't use uploaded tables, because it reloads each table when the table changes.
+	if spec.GetFollow() == nil {
 		u.addTables(ctx, api.Tables(spec))
 	}
 	for _, stage := range api.Stages(spec) {
@@ -183,7 +185,8 @@ func (u *uploadList) add(file *pb.Upload) {
 // their files may exist on the workers.
 func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table) {
 	for _, table := range tables {
-		// if the workers lack the table too, the job fails and says so
+		// Ignore the error. If the workers lack the table too, the job fails and reports the missing
+		// table.
 		files, _ := source.List(ctx, table.GetSource(), source.Options{})
 		for _, f := range files {
 			file := uploadOf(f)

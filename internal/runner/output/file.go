@@ -21,8 +21,8 @@ import (
 // UnsupportedCompressions lists the extensions of compressed files that Millrace can't write.
 var UnsupportedCompressions = []string{".bz2", ".xz", ".lz4", ".zip"}
 
-// file is a single output file, as in `-o out.parquet`. The client writes this file; the workers don't.
-// The result goes to a temporary file first, which is renamed when the result is complete.
+// file is a single output file that the client writes, as in `-o out.parquet`. The result goes to a
+// temporary file first. That file is renamed when the result is complete.
 type file struct {
 	path      string // as the user typed it
 	overwrite bool
@@ -61,8 +61,8 @@ func Create(path string, overwrite bool) (*Writer, error) {
 	return &Writer{to: f, file: f}, nil
 }
 
-// CanReset reports whether Reset can discard the data written so far. That is true only for a Writer
-// from Create.
+// CanReset reports whether Reset can discard the data written so far. It reports true for a Writer from
+// Create, and false for a Writer from New.
 func (w *Writer) CanReset() bool { return w.file != nil }
 
 // Reset discards all data that was written to the output file. Call it only if CanReset reports true.
@@ -113,7 +113,8 @@ func (f *file) extension() string {
 	return filepath.Ext(name)
 }
 
-// delimiter returns the CSV delimiter for the file's extension, or 0 for a comma.
+// delimiter returns the CSV delimiter that the file's extension implies, such as a tab for .tsv. A result
+// of 0 means the default, a comma.
 func (f *file) delimiter() byte {
 	return map[string]byte{".tsv": '\t', ".tab": '\t', ".psv": '|'}[f.extension()]
 }
@@ -131,8 +132,8 @@ func (f *file) formatFor(produced pb.Format) string {
 	return api.ShortName(named)
 }
 
-// createTemp creates the temporary file. If the output replaces an existing file, old describes that
-// file, and the temporary file gets the existing file's permissions.
+// createTemp creates the temporary file. The parameter old describes the file that the output replaces,
+// and is nil for a new file. The temporary file gets the old file's permissions.
 func (f *file) createTemp(old fs.FileInfo) (err error) {
 	resolved, _ := filepath.EvalSymlinks(f.path) // empty for a new file
 	f.target = cmp.Or(resolved, f.path)
@@ -194,7 +195,9 @@ func (f *file) rename() error {
 		if os.Link(f.tempPath, f.target) == nil {
 			return nil
 		}
-		if _, err := os.Lstat(f.target); err == nil { // if f.target doesn't exist, the file system lacks hard links: use os.Rename
+		// The link failed. Either the target exists, or the file system lacks hard links and needs
+		// os.Rename.
+		if _, err := os.Lstat(f.target); err == nil {
 			return f.errExists()
 		}
 	}

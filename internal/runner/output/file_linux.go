@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// createUnnamed opens a file without a name in folder, so that even a killed process leaves
-// nothing behind. It returns false if the system can't do that.
+// createUnnamed creates an unnamed file in the given folder, so that even a killed process leaves nothing
+// behind. It returns false if the system can't create such a file.
 func createUnnamed(folder string, mode fs.FileMode) (*os.File, bool) {
 	if _, err := os.Stat("/proc/self/fd"); err != nil { // linkUnnamed needs /proc to name the file later
 		return nil, false

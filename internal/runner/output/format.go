@@ -33,8 +33,8 @@ func parseFormat(name string) pb.Format {
 }
 
 // Prepare chooses w.Format for a new job, and records in spec which format the job must produce. Call it
-// before the job is submitted. If the last stage is a Go function, Prepare looks it up in the registry
-// to learn whether it returns records or text.
+// before the job is submitted. If the last stage is a Go function, the registry tells Prepare whether
+// that function returns records or text.
 func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	if spec.GetSink().GetFiles() != nil {
 		return w.prepareFolder(spec)
@@ -77,8 +77,8 @@ func (w *Writer) prepareFolder(spec *pb.JobSpec) error {
 	return nil
 }
 
-// prepareStream is Prepare for a streaming job, whose format must be writable record by record. last is
-// the job's last stage, and records is true if that stage produces records with columns.
+// prepareStream is Prepare for a streaming job. A stream needs a format that can be written record by
+// record. The parameter records says whether the last stage produces records with columns.
 func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) error {
 	switch {
 	case w.Format != "":
@@ -103,10 +103,10 @@ func SetJobFormat(spec *pb.JobSpec, format pb.Format) {
 }
 
 // formatToProduce returns the format in which the job must deliver its result. That format is Arrow if
-// the client has to encode the records itself. last is the job's last stage.
+// the client has to encode the records itself.
 func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
-	// Workers can write CSV only with commas, and only if the columns are known in advance. In other
-	// cases the client writes the CSV.
+	// The client writes the CSV if the columns aren't known in advance, or if the delimiter isn't a
+	// comma. Workers can't handle these two cases.
 	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || programWrites(last, pb.Format_FORMAT_JSON)
 	clientCSV := w.Format == CSV && (unknownColumns || w.file.delimiter() != 0)
 	if w.Format == Table || w.Format == Parquet || clientCSV {
@@ -116,8 +116,8 @@ func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
 }
 
 // formatOfResult returns the format in which to write a result, given the format that the job has
-// produced. It returns "" if the bytes are to be copied unchanged, and an error if the result can't be
-// converted to the requested format.
+// produced. An empty format means that the bytes are copied unchanged. It returns an error if the result
+// can't be converted to the requested format.
 func (w *Writer) formatOfResult(produced pb.Format) (string, error) {
 	format := w.Format
 	if w.file != nil && format == "" {
@@ -129,7 +129,8 @@ func (w *Writer) formatOfResult(produced pb.Format) (string, error) {
 		return cmp.Or(format, w.defaultRecordFormat()), nil
 	case isCSV && w.file.delimiter() != 0:
 		return "", fmt.Errorf("the job's result is comma-separated: use .csv instead of %s", w.file.extension())
-	case isCSV && (format == "" || format == Table): // a table can be drawn only from Arrow records
+	// A table needs Arrow records, so a CSV result stays CSV.
+	case isCSV && (format == "" || format == Table):
 		return CSV, nil
 	case format != "" && format != api.ShortName(produced):
 		return "", fmt.Errorf("the job's result is %s and can't be written as %s: use the job's format, or submit it again with another --output-format",
@@ -145,7 +146,7 @@ func (w *Writer) defaultRecordFormat() string {
 	return CSV
 }
 
-// makesRecords reports whether a stage produces records with columns, and not text.
+// makesRecords reports whether a stage produces records with columns rather than text.
 func makesRecords(stage *pb.Stage, functions *function.Registry) bool {
 	switch p := stage.GetProcessor().(type) {
 	case *pb.Stage_Sql, *pb.Stage_Python:

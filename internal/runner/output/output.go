@@ -1,6 +1,6 @@
-// Package output writes a job's result to an io.Writer, such as standard output, or to a single file. It
-// decides the format of the output, and the format that the job must produce. The caller decides when
-// the result is read.
+// Package output writes a job's result to a single file or to an io.Writer, such as standard output. It
+// decides the format of the output, and the format that the job must produce. The caller decides when the
+// result is read.
 package output
 
 import (
@@ -38,12 +38,12 @@ type Writer struct {
 	err      error
 }
 
-// New returns a Writer that writes to an io.Writer, such as standard output. terminal is nil if the
+// New returns a Writer that writes to an io.Writer, such as standard output. Pass a nil terminal if the
 // destination is a pipe or a file.
 func New(to io.Writer, terminal *Terminal) *Writer { return &Writer{to: to, terminal: terminal} }
 
-// Guard tells the Writer which job produced the data of the next writes. If the output is a terminal and
-// Terminal.Untrusted reports true for the job, Write replaces control characters with question marks.
+// Guard tells the Writer which job's data it will write next. If the output is a terminal that distrusts
+// the job (see Terminal.Untrusted), Write replaces control characters with question marks.
 func (w *Writer) Guard(job *pb.Job) {
 	w.filter = w.terminal != nil && w.terminal.Untrusted != nil && w.terminal.Untrusted(job)
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// terminalRows is the most rows that a table shows on a terminal. A longer table shows only its first
-// and last rows. In a pipe or a file, a table shows all rows.
+// terminalRows is the maximum number of table rows on a terminal. A longer table shows only its first and
+// last rows. In a pipe or a file, a table shows all rows.
 const terminalRows = 40
 
 // RecordWriter combines several sequences of Arrow records into one table, file or stream.
@@ -101,7 +101,7 @@ func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
 	return err
 }
 
-// checkSameColumns fails if two schemas differ in more than metadata. That happens when a program
+// checkSameColumns fails if two schemas have different column names or types. That happens when a program
 // returns different columns for different batches.
 func checkSameColumns(first, next *arrow.Schema) error {
 	one, other := describeColumns(first), describeColumns(next)

@@ -62,8 +62,8 @@ func concatenate(outputs iter.Seq2[io.Reader, error], to io.Writer) error {
 	return nil
 }
 
-// tailBytes is how many bytes at the end of a batch's output are examined to decide whether the output
-// is text.
+// tailBytes is the size of the sample that decides whether a batch's output is text. The sample is the
+// end of that output.
 const tailBytes = 512
 
 // separator is a writer that inserts a newline between two batches' outputs, if the first is text

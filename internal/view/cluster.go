@@ -33,14 +33,15 @@ func (c Cluster) MarshalJSON() ([]byte, error) {
 	return json.Marshal(fields)
 }
 
-// Write writes a summary line, a table of jobs and a table of workers. The output fits a screen of width
-// characters and height lines. A width or height of 0 means no limit.
+// Write writes a summary line, a table of jobs and a table of workers. The parameters width and height
+// give the screen's size, in characters and lines. A value of 0 means no limit.
 func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
 	if _, err := fmt.Fprintf(to, "%s\n\n", c.LoadLine()); err != nil {
 		return err
 	}
 	jobs, workers := c.Jobs, c.Workers.GetWorkers()
-	if height > 0 { // each table gets half of the lines, plus any that the other table doesn't need
+	if height > 0 {
+		// Each table gets half of the lines. If one table needs fewer, the other gets the rest.
 		const otherLines = 7 // the summary line, table headers, empty lines and the cursor's line
 		room := max(height-otherLines, 2)
 		forJobs := max(room/2, room-len(workers))

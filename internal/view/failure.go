@@ -9,11 +9,11 @@ import (
 )
 
 // WriteFailure writes a failure's message, and then any details that the message doesn't include. The
-// parameter what names the thing that failed, such as "the job". The function reword edits the message
-// first, for example to replace job fields with flag names.
-func WriteFailure(to io.Writer, what string, f *pb.Failure, reword func(string) string) {
+// parameter subject names the thing that failed, such as "the job". WriteFailure first calls reword to
+// edit the message, for example to replace job fields with flag names.
+func WriteFailure(to io.Writer, subject string, f *pb.Failure, reword func(string) string) {
 	message := f.GetMessage()
-	fmt.Fprintf(to, "millrace: %s failed: %s\n", what, strings.TrimSpace(Indent(PlainLines(reword(message)), "  ")))
+	fmt.Fprintf(to, "millrace: %s failed: %s\n", subject, strings.TrimSpace(Indent(PlainLines(reword(message)), "  ")))
 	if status := f.GetExitStatus(); status > 0 && !strings.Contains(message, fmt.Sprint("status ", status)) {
 		fmt.Fprintf(to, "  exit status: %d\n", status)
 	}
@@ -31,13 +31,13 @@ func WriteFailure(to io.Writer, what string, f *pb.Failure, reword func(string) 
 }
 
 // WriteSetAside writes how many bad records a job has skipped under --max-bad, and lists the first few.
-// The parameter more is a hint that tells the user how to see all of these records.
-func WriteSetAside(to io.Writer, stats *pb.JobStats, more string) {
+// The hint tells the user how to see all of these records.
+func WriteSetAside(to io.Writer, stats *pb.JobStats, hint string) {
 	bad := stats.GetCounters().GetRecordsSkipped()
 	if bad == 0 {
 		return
 	}
-	fmt.Fprintf(to, "millrace: %s set aside; %s\n", Count(bad, "bad record was", "bad records were"), Plain(more))
+	fmt.Fprintf(to, "millrace: %s set aside; %s\n", Count(bad, "bad record was", "bad records were"), Plain(hint))
 	WriteBadRecords(to, stats.GetSkipped())
 	if shown := int64(len(stats.GetSkipped())); shown > 0 && shown < bad {
 		fmt.Fprintf(to, "  and %s more\n", Grouped(bad-shown))

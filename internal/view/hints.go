@@ -12,7 +12,7 @@ import (
 )
 
 var (
-	// shellSyntax matches a word that has a meaning only in a shell: a pipe, && or a redirection.
+	// shellSyntax matches a word that needs a shell to work: a pipe, && or a redirection.
 	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
 	// placeholder matches GNU parallel's {}, {.}, {/}, {//} and {/.} at the start of a word or file name.
 	placeholder = regexp.MustCompile(`[\s/]\{/{0,2}\.?\}`)
@@ -44,8 +44,8 @@ func CommandHint(spec *pb.JobSpec) string {
 	return ""
 }
 
-// FailureHint suggests what to do after a job has failed, or returns "". It suggests --max-bad only if
-// individual records may have caused the failure. The spec may be nil.
+// FailureHint suggests what to do after a job has failed, such as adding --max-bad. It returns "" if it
+// has no advice. The spec may be nil.
 func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
 	const cannotRun = 126 // shells exit with 126 if they can't run a program, and 127 if they can't find it
 	switch status, mistake := f.GetExitStatus(), CommandHint(spec); {
@@ -74,8 +74,8 @@ func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
 	return ""
 }
 
-// FormatHint suggests --format if a query failed to find its columns because the input was read as plain
-// lines. Otherwise it returns "". The spec may be nil.
+// FormatHint suggests --format if the input was read as plain lines and a query therefore failed to find
+// its columns. Otherwise it returns "". The spec may be nil.
 func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
 	if spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED || !strings.Contains(f.GetMessage(), `Candidate bindings: "line"`) {
 		return ""
@@ -87,23 +87,22 @@ func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
 	return input + " was read as lines of text: set its format with --format csv or --format json"
 }
 
-// RetryHint returns a hint with the `millrace retry` command for a failed job, or "" if a retry wouldn't
-// help. The parameter file is the path of the user's single output file, or "". `millrace retry` doesn't
-// know this path, so the hint adds a `millrace result` command that writes the file.
-func RetryHint(job *pb.Job, file string) string {
-	// After a fatal error, such as a mistake in a query, the job must be changed, so a retry wouldn't
-	// help.
+// RetryHint suggests the `millrace retry` command for a failed job. It returns "" if a retry wouldn't
+// help. If outputFile is not empty, the hint adds a `millrace result` command to write that file,
+// because `millrace retry` doesn't know the file's path.
+func RetryHint(job *pb.Job, outputFile string) string {
+	// A retry can't fix a fatal error, such as a mistake in a query. The user must change the job.
 	if !job.GetRetriable() || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
 		return ""
 	}
 	hint := "fix the cause, then continue with: millrace retry " + job.GetId()
-	if file != "" {
-		hint += fmt.Sprintf(" && millrace result %s -o %q", job.GetId(), file)
+	if outputFile != "" {
+		hint += fmt.Sprintf(" && millrace result %s -o %q", job.GetId(), outputFile)
 	}
 	return hint
 }
 
-// WriteHints writes each hint that is not empty, as an indented line.
+// WriteHints writes each hint as an indented line. It skips empty hints.
 func WriteHints(to io.Writer, hints ...string) {
 	for _, hint := range hints {
 		if hint != "" {

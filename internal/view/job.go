@@ -14,8 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// JobState returns a job's state as one word. Besides the names of pb.JobState, it can return
-// "uploading" and "paused".
+// JobState returns a job's state as one word: "uploading", "paused", or the short name of a pb.JobState.
 func JobState(job *pb.Job) string {
 	if job.GetUploading() {
 		return "uploading"
@@ -68,9 +67,9 @@ func ago(at, now time.Time) string {
 	return fmt.Sprintf("%dd ago", d/(24*time.Hour))
 }
 
-// Job describes a job in labelled lines, such as its name, state and progress. The parameter waiting
-// lists the reasons why the job waits.
-func Job(job *pb.Job, waiting []string) string {
+// Job returns labelled lines with a job's name, state, progress and other details. The lines include
+// waitReasons, which explain why the job is waiting.
+func Job(job *pb.Job, waitReasons []string) string {
 	stats := job.GetStats()
 	counters := stats.GetCounters()
 	var b strings.Builder
@@ -79,7 +78,7 @@ func Job(job *pb.Job, waiting []string) string {
 	line("name", job.GetName())
 	line("user", job.GetUser())
 	line("state", JobState(job))
-	for _, reason := range waiting {
+	for _, reason := range waitReasons {
 		if stats.GetStatus() == "" {
 			line("waits", reason)
 		}
@@ -115,10 +114,10 @@ func Job(job *pb.Job, waiting []string) string {
 	return b.String()
 }
 
-// labelled writes one line: name as a label, followed by text. It writes nothing if text is empty.
-func labelled(to io.Writer, name, text string) {
+// labelled writes a line with a label and a text. It writes nothing if the text is empty.
+func labelled(to io.Writer, label, text string) {
 	if text != "" {
-		fmt.Fprintf(to, "%-10s%s\n", name, Plain(text))
+		fmt.Fprintf(to, "%-10s%s\n", label, Plain(text))
 	}
 }
 
@@ -147,8 +146,8 @@ func batchLine(stats *pb.JobStats) string {
 	return text
 }
 
-// keptLine says until when the cluster keeps a finished job's result, and how large the result is. It
-// returns "" if no result is kept.
+// keptLine gives the expiry time and the size of a finished job's result. It returns "" if the cluster
+// keeps no result for the job.
 func keptLine(job *pb.Job) string {
 	if !job.GetKept() || job.GetState() != pb.JobState_JOB_STATE_DONE {
 		return ""

@@ -12,9 +12,9 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// protocolJSON encodes protobuf messages with the field names of the .proto files, which job files also
-// use. It includes numbers, strings and lists even if they are zero or empty, so that scripts needn't
-// handle missing fields.
+// protocolJSON encodes protobuf messages with the same field names as .proto files and job files. It
+// includes numbers, strings and lists even if they are zero or empty, so that scripts needn't handle
+// missing fields.
 var protocolJSON = protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}
 
 // Message wraps a protobuf message, so that encoding/json encodes it correctly inside a struct, slice or
@@ -24,8 +24,8 @@ type Message struct{ proto.Message }
 // MarshalJSON encodes the message in protobuf's JSON format.
 func (m Message) MarshalJSON() ([]byte, error) { return protocolJSON.Marshal(m.Message) }
 
-// WriteJSON writes a value as indented JSON. A protobuf message is written in protobuf's JSON format,
-// and any other value by the rules of encoding/json.
+// WriteJSON writes a value as indented JSON. Protobuf messages use protobuf's JSON format. Other values
+// follow the rules of encoding/json.
 func WriteJSON(to io.Writer, v any) error { return writeJSON(to, v, "  ") }
 
 // WriteJSONLine is like WriteJSON, but writes a single line.

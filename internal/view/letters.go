@@ -18,8 +18,8 @@ type LetterGroups struct {
 	byFingerprint map[string]*letterGroup
 }
 
-// letterGroup counts the dead letters that have similar errors. All fields but count describe the
-// group's first dead letter.
+// letterGroup counts dead letters that have similar errors. It also holds the position and error message
+// of the group's first dead letter.
 type letterGroup struct {
 	count   int64
 	number  int64 // the position among all of the job's dead letters, from 1
@@ -28,8 +28,8 @@ type letterGroup struct {
 	message string
 }
 
-// Add counts a dead letter in the group of letters with similar errors. Call Add for each of the job's
-// dead letters, in order.
+// Add assigns a dead letter to a group, based on its error. Call Add for each of the job's dead letters,
+// in order.
 func (l *LetterGroups) Add(letter *pb.DeadLetter) {
 	l.letters++
 	fingerprint := api.Fingerprint(letter.GetFailure())
@@ -60,8 +60,8 @@ func (l *LetterGroups) Table() *Table {
 	return t
 }
 
-// offsetText formats the offset of a record in its file. It returns "" for a negative offset, which
-// means unknown.
+// offsetText formats the offset of a record in its file. It returns "" if the offset is unknown
+// (negative).
 func offsetText(offset int64) string {
 	if offset < 0 {
 		return ""
@@ -100,8 +100,8 @@ func IsTruncated(letter *pb.DeadLetter) bool {
 	return int64(len(api.LetterRecord(letter))) < letter.GetRecordBytes()
 }
 
-// LettersHint returns a hint with the command that lists a job's dead letters. If the dead letters were
-// dropped, the hint says so instead.
+// LettersHint suggests the command that lists a job's dead letters. If the dead letters were dropped,
+// the hint says so instead.
 func LettersHint(job *pb.Job) string {
 	if job.GetDeadLettersDropped() {
 		return "the dead letters were dropped"

@@ -74,8 +74,9 @@ func writePlan(to io.Writer, explained *pb.ExplainJobResponse) {
 	writeColumns(to, plan.GetResultColumns())
 }
 
-// writeSource describes the job's main input, unless the stages read only other tables. The parameter
-// fragments is the number of all input files in the plan, including those of tables.
+// writeSource describes the job's main input. It writes nothing if the plan has stages and none of them
+// reads that input. The parameter fragments is the total number of input files, including the files of
+// tables.
 func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 	read := len(plan.GetStages()) == 0
 	if len(plan.GetScans()) > 0 {
@@ -100,22 +101,22 @@ func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 	writeColumns(to, plan.GetColumns())
 }
 
-// streamLine describes a stream's input by its format and names. The slice shown holds the inputs to
-// name. The parameter inputs is the total number of inputs, which may exceed len(shown).
-func streamLine(plan *pb.Plan, shown []*pb.Fragment, inputs int64) string {
+// streamLine describes a stream by its format and the names of its inputs. If the stream has more inputs
+// than len(listed), the line ends with "and N more".
+func streamLine(plan *pb.Plan, listed []*pb.Fragment, total int64) string {
 	line, before := api.ShortName(plan.GetFormat()), " from "
-	for _, input := range shown {
+	for _, input := range listed {
 		if input.GetName() != "" {
 			line, before = line+before+Plain(input.GetName()), ", "
 		}
 	}
-	if more := inputs - int64(len(shown)); more > 0 {
+	if more := total - int64(len(listed)); more > 0 {
 		line += fmt.Sprintf(", and %d more", more)
 	}
 	return line
 }
 
-// maxColumns is the most columns that writeColumns lists by name.
+// maxColumns limits how many columns writeColumns lists by name.
 const maxColumns = 50
 
 func writeColumns(to io.Writer, columns []*pb.Column) {
@@ -132,8 +133,8 @@ func writeColumns(to io.Writer, columns []*pb.Column) {
 	fmt.Fprintf(to, "  columns: %s\n", strings.Join(names, ", "))
 }
 
-// writeChainInput writes what a stage reads, after the heading "stage N:". It adds a line with the
-// planner's reason for the stage, if there is one. It is used for linear plans (see isChain).
+// writeChainInput describes the input of a stage in a linear plan (see isChain). The text follows the
+// heading "stage N:". If the planner gave a reason for the stage, a second line shows that reason.
 func writeChainInput(to io.Writer, stage *pb.StagePlan) {
 	input := "reads the source, " + cutLine(stage.GetCut())
 	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
@@ -145,8 +146,8 @@ func writeChainInput(to io.Writer, stage *pb.StagePlan) {
 	}
 }
 
-// writeReads writes where each table in a stage's queries comes from, after the heading "stage N:". An
-// example is "users is from stage 2". It is used for plans that are not linear (see isChain).
+// writeReads lists the tables that a stage reads and their origins, such as "users is from stage 2". The
+// text follows the heading "stage N:". Linear plans use writeChainInput instead.
 func writeReads(to io.Writer, stage *pb.StagePlan) {
 	var names []string
 	if table := stage.GetScan().GetTable(); table != nil {
@@ -175,8 +176,8 @@ func writeSteps(to io.Writer, stage *pb.StagePlan) {
 	}
 }
 
-// nameSuffix returns a stage's name in parentheses. It returns "" if the stage has no name, or only its
-// default name, which is a number.
+// nameSuffix returns a stage's name in parentheses. It returns "" if the name is empty or a number,
+// because a number is the default name.
 func nameSuffix(name string) string {
 	if _, err := strconv.Atoi(name); name == "" || err == nil {
 		return ""

@@ -18,8 +18,8 @@ func isChain(plan *pb.Plan) bool {
 	})
 }
 
-// wholeTables returns the tables that every batch of the stage reads in full from files. It omits tables
-// that come from earlier stages.
+// wholeTables returns the tables that every batch of the stage reads in full. It includes tables that
+// come from files, and omits those from earlier stages.
 func wholeTables(stage *pb.StagePlan) (tables []*pb.Table) {
 	for _, step := range stage.GetSteps() {
 		for _, t := range step.GetSql().GetTables() {
@@ -52,8 +52,8 @@ type branch struct {
 	stage int    // the number of the earlier stage, from 1; 0 if the input is files
 }
 
-// writeTree draws a plan as a tree, in which each stage is described once. A stage whose output no other
-// stage reads is the root of a separate tree.
+// writeTree draws a plan as a tree, and describes each stage once. If nothing reads a stage's output,
+// that stage becomes the root of its own tree.
 func writeTree(to io.Writer, plan *pb.Plan) {
 	t := tree{to, plan, map[int]bool{}}
 	fmt.Fprintln(to, "plan:")
@@ -64,16 +64,16 @@ func writeTree(to io.Writer, plan *pb.Plan) {
 	}
 }
 
-// draw writes stage number n and, recursively, its inputs. The parameter lead is the prefix of the
-// stage's first line, and indent is the prefix of all later lines.
-func (t tree) draw(n int, lead, indent string) {
+// draw writes stage number n, and then draws the stage's inputs recursively. The first line starts with
+// firstPrefix. All later lines start with indent.
+func (t tree) draw(n int, firstPrefix, indent string) {
 	if t.drawn[n] || n > len(t.plan.GetStages()) {
-		fmt.Fprintf(t.to, "%sstage %d (see above)\n", lead, n)
+		fmt.Fprintf(t.to, "%sstage %d (see above)\n", firstPrefix, n)
 		return
 	}
 	t.drawn[n] = true
 	stage := t.plan.GetStages()[n-1]
-	fmt.Fprintf(t.to, "%sstage %d%s: %s\n", lead, n, nameSuffix(stage.GetName()), batchesLine(stage))
+	fmt.Fprintf(t.to, "%sstage %d%s: %s\n", firstPrefix, n, nameSuffix(stage.GetName()), batchesLine(stage))
 	if stage.GetReason() != "" {
 		fmt.Fprintf(t.to, "%s│  why: %s\n", indent, Plain(strings.TrimPrefix(stage.GetReason(), "one batch: ")))
 	}
@@ -132,20 +132,20 @@ func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
 	return branches
 }
 
-// producer returns the number of the stage to draw as an input. Both parameters are stage numbers:
-// `reader` reads the output of `from`. The result is normally `from`. But if `from` computes the state
-// of a loop that ends before `reader`, the result is the loop's last stage.
-func (t tree) producer(from, reader int) int {
-	for i, stage := range t.plan.GetStages()[:reader-1] {
-		if step := repeatOf(stage); step != nil && int(step.GetAfter()) == from {
+// producer returns the number of the stage to draw as an input of readerStage. This is normally
+// inputStage, whose output readerStage reads. But inputStage may compute the state of a loop. If that
+// loop ends before readerStage, producer returns the loop's last stage.
+func (t tree) producer(inputStage, readerStage int) int {
+	for i, stage := range t.plan.GetStages()[:readerStage-1] {
+		if step := repeatOf(stage); step != nil && int(step.GetAfter()) == inputStage {
 			return i + 1
 		}
 	}
-	return from
+	return inputStage
 }
 
-// repeatOf returns the stage's last step if that step repeats earlier stages in a loop, and otherwise
-// nil.
+// repeatOf returns the stage's last step if it is a RepeatStep, which runs earlier stages in a loop.
+// Otherwise it returns nil.
 func repeatOf(stage *pb.StagePlan) *pb.RepeatStep {
 	if steps := stage.GetSteps(); len(steps) > 0 {
 		return steps[len(steps)-1].GetRepeat()
@@ -175,17 +175,17 @@ func sourceName(plan *pb.Plan) string {
 	return "table " + Plain(plan.GetTable().GetName()) + " (the source)"
 }
 
-// filesLine describes a set of files by their number, size and format. The parameter files is the total
-// number of files. If the slice shown holds only some of the files, their size is given as "at least".
-func filesLine(plan *pb.Plan, shown []*pb.Fragment, files int64) string {
-	line := Count(files, "file", "files") + ", "
+// filesLine describes a set of files by their number, size and format. It adds up the sizes in sample.
+// If sample holds fewer than total files, the line says "at least" before the size.
+func filesLine(plan *pb.Plan, sample []*pb.Fragment, total int64) string {
+	line := Count(total, "file", "files") + ", "
 	var bytes int64
-	for _, fragment := range shown {
+	for _, fragment := range sample {
 		bytes += fragment.GetSizeBytes()
 	}
-	if files == int64(len(shown)) {
+	if total == int64(len(sample)) {
 		line += Size(bytes) + ", "
-	} else if len(shown) > 0 {
+	} else if len(sample) > 0 {
 		line += "at least " + Size(bytes) + ", "
 	}
 	line += api.ShortName(plan.GetFormat())
@@ -195,8 +195,8 @@ func filesLine(plan *pb.Plan, shown []*pb.Fragment, files int64) string {
 	return line
 }
 
-// exchangeName returns a label, such as "hash exchange" or "broadcast", for how the given stage's
-// batches receive the records of an earlier stage.
+// exchangeName says how a stage's batches receive the records of an earlier stage. Examples are "hash
+// exchange" and "broadcast".
 func exchangeName(read *pb.Read, stage *pb.StagePlan) string {
 	key := ""
 	if read.GetKey() != "" {

@@ -35,7 +35,7 @@ func timeCell(d *durationpb.Duration) string {
 	return Duration(max(d.AsDuration(), time.Millisecond))
 }
 
-// readsCell describes a batch's input: the first file, the range read from that file, and the number of
+// readsCell describes a batch's input: the first file, the batch's range in that file, and the number of
 // other files. An example is "a.csv:0-4096 and 2 more".
 func readsCell(b *pb.RunningBatch) string {
 	p := b.GetPlace()

@@ -10,9 +10,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Summary returns the lines to print after a job has ended. They give the job's notes about restarts,
-// skipped input and united columns, and then the result's location, the wall time, the input size and
-// the number of retries.
+// Summary returns the lines to print after a job has ended. The first lines are the job's notes about
+// restarts, skipped input and inputs with different columns. The rest give the result's location, the
+// wall time, the input size and the number of retries.
 func Summary(summary *pb.Summary) string {
 	var b strings.Builder
 	job, stats := summary.GetJob(), summary.GetJob().GetStats()
@@ -37,7 +37,7 @@ func Summary(summary *pb.Summary) string {
 	return b.String() + "\n"
 }
 
-// RetrySummary says how many retried dead letters have succeeded, and where their output is.
+// RetrySummary describes a retry of dead letters: how many records succeeded, and where their output is.
 func RetrySummary(summary *pb.Summary) string {
 	retry := summary.GetRetry()
 	text := fmt.Sprintf("%s retried: %s succeeded, %s set aside again",
@@ -53,7 +53,7 @@ func RetrySummary(summary *pb.Summary) string {
 	return text + "; for the full result, run: millrace result " + summary.GetJob().GetId()
 }
 
-// WaitingLine joins the reasons why a job waits into one line.
+// WaitingLine returns one line with all the reasons why a job is waiting.
 func WaitingLine(waiting *pb.Waiting) string {
 	reasons := make([]string, len(waiting.GetReasons()))
 	for i, reason := range waiting.GetReasons() {
@@ -65,6 +65,6 @@ func WaitingLine(waiting *pb.Waiting) string {
 // durations matches durations such as 59m26.9s.
 var durations = regexp.MustCompile(`\b([\d.]+(h|m|s|ms|µs|ns))+\b`)
 
-// WithoutDurations removes durations such as 59m26.9s from a text. Callers use it to compare two status
-// messages that may differ only in elapsed time.
+// WithoutDurations removes durations such as 59m26.9s from a text. Callers use it to ignore elapsed time
+// when they compare two status messages.
 func WithoutDurations(text string) string { return durations.ReplaceAllString(text, "") }

@@ -27,16 +27,16 @@ type Table struct {
 func (t *Table) Add(cells ...string) { t.Rows = append(t.Rows, cells) }
 
 const (
-	// MinWidth is the smallest width to which text is shortened, in characters.
+	// MinWidth is the minimum width of shortened text, in characters.
 	MinWidth = 8
-	// maxReserved is the maximum width, in characters, that Table.fit reserves for a text column while
-	// choosing the optional columns. Longer text is shortened to make room for those columns.
+	// maxReserved is a width in characters. When Table.fit decides which optional columns to show, it
+	// counts a wider text column as this wide. It then shortens the text to make room.
 	maxReserved = 24
 	// gap separates two columns.
 	gap = "  "
 )
 
-// Write writes the table in lines of at most width characters. Width 0 means no limit.
+// Write writes the table. The parameter width is the maximum line length; 0 means no limit.
 func (t *Table) Write(to io.Writer, width int) error {
 	shown, widths := t.fit(width)
 	var b strings.Builder
@@ -52,15 +52,15 @@ func (t *Table) Write(to io.Writer, width int) error {
 	return err
 }
 
-// Shown returns the indexes of the columns to show if the width is unlimited. It omits only the optional
-// columns whose cells are all empty.
+// Shown returns the indexes of the columns to show if the width is unlimited. It omits an optional
+// column if all of its cells are empty.
 func (t *Table) Shown() []int {
 	shown, _ := t.fit(0)
 	return shown
 }
 
-// fit lays the table out for lines of at most width characters; 0 means no limit. It returns the indexes
-// of the columns to show, and the width of every column.
+// fit chooses the columns to show, and returns their indexes. It also returns the width of every column.
+// The parameter width is the maximum line length in characters; 0 means no limit.
 func (t *Table) fit(width int) (shown []int, widths []int) {
 	widths = make([]int, len(t.Columns))
 	var wanted []int // the indexes of all columns, except empty optional ones

@@ -1,6 +1,6 @@
 // Package view turns protobuf messages about jobs, plans and workers into text: tables and reports for
 // people, and JSON for programs. It decides the wording and the layout, and replaces control characters
-// in untrusted text. Its only I/O is writing to the io.Writer that it is given.
+// in untrusted text. It writes to the caller's io.Writer and does no other I/O.
 package view
 
 import (
@@ -86,7 +86,7 @@ func graphic(r rune) rune {
 	return '?'
 }
 
-// Clip is like Plain, and also shortens the text to at most width characters.
+// Clip is like Plain, and also shortens the text to the given width, in characters.
 func Clip(text string, width int) string {
 	text = Plain(text)
 	if utf8.RuneCountInString(text) <= width {

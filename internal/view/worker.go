@@ -30,8 +30,9 @@ func WorkerTable(workers []*pb.Worker) *Table {
 	return t
 }
 
-// opinion formats a worker's SessionOpinion or GossipOpinion: the worker's health according to its
-// connection to the coordinator, or according to the gossip protocol. It returns "none" if o is unset.
+// opinion formats a worker's SessionOpinion or GossipOpinion. Both rate the worker's health: the first
+// by its connection to the coordinator, the second by the gossip protocol. An unset value becomes
+// "none".
 func opinion(o protoreflect.Enum) string { return cmp.Or(api.ShortName(o), "none") }
 
 func number(n uint32) string { return strconv.FormatUint(uint64(n), 10) }

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/cli/settings"
 )
 
-// Flags holds the flags with which one command describes a job. A flag that the user gives overrides the
-// matching field of a job file. All other fields keep their values from the file.
+// Flags holds a command's job flags, such as --sql. If the user gives both a flag and a job file, the
+// flag overrides the matching field. All other fields keep their values from the file.
 type Flags struct {
 	cmd *cobra.Command
 	all []*jobFlag
@@ -38,20 +38,21 @@ type jobFlag struct {
 // shorthands are the one-letter names of job flags.
 var shorthands = map[string]string{"format": "f", "output": "o"}
 
-// flag adds a command-line flag to f. The flag calls parse to convert its value, and sets the JobSpec
-// field at path to the result. The parameter kind is the value's placeholder in --help, such as "size".
-func flag[T any](f *Flags, name, path, kind, usage string, parse func(string) (T, error)) *jobFlag {
+// flag adds a command-line flag to f. The flag calls parse to convert its value, and stores the result
+// in a JobSpec field. The parameter path names that field. The placeholder stands for the value in
+// --help, such as "size".
+func flag[T any](f *Flags, name, path, placeholder, usage string, parse func(string) (T, error)) *jobFlag {
 	added := &jobFlag{name: name, field: path, apply: func(spec *pb.JobSpec, v any) { setField(spec.ProtoReflect(), path, v) }}
 	f.all = append(f.all, added)
-	f.cmd.Flags().VarP(settings.Func(kind, func(s string) (err error) {
+	f.cmd.Flags().VarP(settings.Func(placeholder, func(s string) (err error) {
 		added.parsed, err = parse(s)
 		return err
 	}), name, shorthands[name], usage)
 	return added
 }
 
-// inStages makes the flag set a field of stages. The flag calls pick to choose those stages. flag.field
-// must start with "stages[].".
+// inStages makes the flag set its field in each stage that the function pick returns. The flag's field
+// path must start with "stages[].".
 func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
 	flag.apply = func(spec *pb.JobSpec, v any) {
 		for _, stage := range pick(spec) {
@@ -60,8 +61,9 @@ func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
 	}
 }
 
-// setField stores v in the field of m at a dotted path, such as source.format. It creates missing parent
-// messages. For a map field, it adds the entries of v. For a list field, it replaces the whole list.
+// setField sets a field of m to v. A dotted path names the field, such as source.format. setField
+// creates missing parent messages. For a map field, it adds the entries of v. For a list field, it
+// replaces the whole list.
 func setField(m protoreflect.Message, path string, v any) {
 	name, rest, nested := strings.Cut(path, ".")
 	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
@@ -122,8 +124,8 @@ func (f *Flags) field(name, path, usage string) *jobFlag {
 	panic("jobflags: the flag for " + path + " needs a parser")
 }
 
-func (f *Flags) text(name, path, kind, usage string) *jobFlag {
-	return flag(f, name, path, kind, usage, func(s string) (string, error) { return s, nil })
+func (f *Flags) text(name, path, placeholder, usage string) *jobFlag {
+	return flag(f, name, path, placeholder, usage, func(s string) (string, error) { return s, nil })
 }
 
 // boolean adds a flag that needs no value, but may have one: --csv-header=false.
@@ -140,7 +142,7 @@ func (f *Flags) boolean(name, path, usage string) *jobFlag {
 }
 
 // enum adds a flag for an enum field. The flag accepts the short names of the enum's values, such as csv
-// for FORMAT_CSV, except the names in excluded.
+// for FORMAT_CSV. It rejects the excluded names.
 func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
 	enum := fieldAt(path).Enum()
 	names := slices.DeleteFunc(api.ShortNames(enum), func(name string) bool { return slices.Contains(excluded, name) })
@@ -189,9 +191,9 @@ func parseStatuses(s string) ([]any, error) {
 
 // list adds a repeatable flag for a list field. Each use of the flag, such as --csv-null NA, adds one
 // element.
-func (f *Flags) list(name, path, kind, usage string) {
+func (f *Flags) list(name, path, placeholder, usage string) {
 	var all []any
-	flag(f, name, path, kind, usage, func(s string) ([]any, error) {
+	flag(f, name, path, placeholder, usage, func(s string) ([]any, error) {
 		all = append(all, s)
 		return all, nil
 	})
@@ -200,7 +202,8 @@ func (f *Flags) list(name, path, kind, usage string) {
 // byteEscape matches \t and \xNN, the escapes for bytes that are hard to type in a shell.
 var byteEscape = regexp.MustCompile(`\\t|\\x[[:xdigit:]]{2}`)
 
-// unescape turns the escapes \t and \xNN, and the word "tab", into bytes. Other backslashes stay.
+// unescape replaces the escapes \t and \xNN with their bytes, and keeps other backslashes. If s is the
+// word "tab", it returns a tab.
 func unescape(s string) string {
 	if s == "tab" {
 		return "\t"

@@ -12,7 +12,8 @@ import (
 // readerCall matches a call of a SQL function that reads files, such as read_csv.
 var readerCall = regexp.MustCompile(`(?i)\b(read_\w+|parquet_scan)\s*\(`)
 
-// noInputHint explains why a query without input files has nothing to read, and how to fix it.
+// noInputHint returns the error message for a query that has no input files. The message tells the user
+// how to name the input.
 func noInputHint(query string) string {
 	refs := api.TableRefs(query)
 	if i := slices.IndexFunc(refs, func(r api.TableRef) bool { return runner.IsResult(r.Name) }); i >= 0 {

@@ -21,7 +21,7 @@ type Job struct {
 	// Spec is the job's specification, already validated by api.Check.
 	Spec *pb.JobSpec
 	// OutputFile is the path of a single output file, as in -o out.parquet. The client writes this file.
-	// It is empty if the result goes to a folder or to standard output.
+	// The path is empty if the result goes to a folder or to standard output.
 	OutputFile string
 	// Overwrite allows the client to replace OutputFile.
 	Overwrite bool
@@ -29,9 +29,9 @@ type Job struct {
 	Warning string
 }
 
-// Parse builds the job from the parsed flags and the command's arguments: an optional job file, and then
-// the input paths. Any error means that the user's command is wrong. If the job fails validation, the
-// error is an api.Faults.
+// Parse builds the job from the parsed flags and the command's arguments. The arguments are an optional
+// job file and then the input paths. Any error means that the user's command is wrong. If the job fails
+// validation, the error is an api.Faults.
 func (f *Flags) Parse(args []string) (*Job, error) {
 	if f.countGiven(Processors...) > max(f.countGiven("mapper", "reducer"), 1) {
 		return nil, errors.New("use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file")
@@ -45,7 +45,8 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 		f.fromFile, args = true, args[1:]
 	}
 	if len(args) > 0 {
-		s := ensureSource(spec) // replace the job file's input, but keep its format options
+		// The arguments replace the job file's input. The file's format options still apply.
+		s := ensureSource(spec)
 		s.Files, s.Stdin, s.Records, s.Range = args, false, nil, nil
 	}
 	f.apply(spec)
@@ -86,7 +87,7 @@ func (f *Flags) jobFileAsInput(inputs []string) string {
 	return "the job file " + inputs[0] + " is read as input: to run it as a job, remove --sql, --command, --python or --function"
 }
 
-// checkComplete returns an error with advice if the job has no stages or no input.
+// checkComplete checks that the job has stages and an input. Its error tells the user what to add.
 func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 	switch {
 	case len(spec.GetStages()) == 0:

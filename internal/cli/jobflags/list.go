@@ -10,8 +10,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Add defines on cmd the flags that describe a job, such as --sql and --output. After cmd has parsed its
-// command line, call Parse on the result to get the job.
+// Add defines the job flags of cmd, such as --sql and --output. After cmd has parsed its command line,
+// call Flags.Parse to get the job.
 func Add(cmd *cobra.Command) *Flags {
 	f := &Flags{cmd: cmd}
 	cmd.Flags().SortFlags = false
@@ -29,12 +29,13 @@ func Add(cmd *cobra.Command) *Flags {
 // Processors lists the flags that create the job's stages.
 var Processors = []string{"sql", "command", "python", "function", "mapper", "reducer"}
 
-// apply copies the value of each flag that the user gave into spec, in the order in which the flags were
-// defined. The flags that create stages, such as --sql, come first, because other flags set options of
-// those stages.
+// apply updates spec with the flags that the user gave. It applies them in order of definition. Flags
+// such as --sql come first, because they create the stages that other flags configure.
 func (f *Flags) apply(spec *pb.JobSpec) {
 	if f.anyGiven("batches", "batch-records", "batch-bytes") {
-		b := ensureBatching(spec) // Batches, Records and Bytes exclude each other, so clear the job file's value
+		// A job may set at most one of these three fields. Clear any value from the job file, so that it
+		// can't conflict with the flag.
+		b := ensureBatching(spec)
 		b.Batches, b.Records, b.Bytes = 0, 0, 0
 	}
 	for _, flag := range f.all {

@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// Errors from api.Check and from workers name job fields by their paths, such as source.format.
-// This file translates those paths into the flags that the user typed.
+// Workers and api.Check refer to job fields by path in their errors, such as source.format. This file
+// translates those paths into the flags that the user typed.
 
 // Field pairs a flag with the job field that it sets.
 type Field struct {
@@ -40,15 +40,15 @@ const workerFieldPrefix = "the job's "
 var (
 	// fieldPath matches the path of a nested field, such as stages[0].sql.
 	fieldPath = regexp.MustCompile(`\b[a-z_]+(\[\d*\])?(\.[a-z_]+(\[\d*\])?)+`)
-	// workerField matches a job field's path in a worker's error message. It requires workerFieldPrefix,
-	// because the message may quote a query, in which table.column looks like a path.
+	// workerField matches workerFieldPrefix and a job field's path in a worker's error message. Without the
+	// prefix, it would also match table.column in a quoted query.
 	workerField = regexp.MustCompile(`\b` + workerFieldPrefix + fieldPath.String())
 	// listIndex matches an index in a path, such as [0].
 	listIndex = regexp.MustCompile(`\[\d*\]`)
 )
 
-// translate returns a copy of faults in which field paths, such as source.format, are replaced by flag
-// names, such as --format. See displayName for the rules.
+// translate returns a copy of faults with flag names in place of field paths. For example, source.format
+// becomes --format. See displayName for the rules.
 func (f *Flags) translate(faults api.Faults) api.Faults {
 	translated := make(api.Faults, len(faults))
 	for i, fault := range faults {
@@ -60,8 +60,8 @@ func (f *Flags) translate(faults api.Faults) api.Faults {
 	return translated
 }
 
-// displayName returns the name to use in error messages for the job field at path. It takes the first of
-// these that applies:
+// displayName returns the name that error messages use for a job field, given the field's path. The
+// choices are, in order of preference:
 //   - the flags on the command line that set this field;
 //   - the flags on the command line that set the field's parent or children;
 //   - the flag that would set the field, unless the job comes from a job file;
@@ -89,8 +89,8 @@ func (f *Flags) displayName(path string) string {
 	return cmp.Or(strings.Join(exact, " and "), strings.Join(related, " and "), fallback)
 }
 
-// cutPath reports whether a dotted field path equals parent or lies below it. If so, it also returns the
-// part of path after parent.
+// cutPath reports whether a dotted field path equals the parent path or lies below it. If so, it also
+// returns the remainder: cutPath("a.b.c", "a") returns ".b.c".
 func cutPath(path, parent string) (string, bool) {
 	rest, ok := strings.CutPrefix(path, parent)
 	if !ok || rest != "" && rest[0] != '.' {

@@ -33,9 +33,9 @@ func isFileName(path string) bool {
 		slices.Contains(output.UnsupportedCompressions, filepath.Ext(path))
 }
 
-// resolveOutput handles an --output that names a single file or standard output. Flags.apply stores
-// every --output in job.Spec as a folder for the workers to write to. resolveOutput removes that folder
-// from the spec, because the client itself writes single files and standard output.
+// resolveOutput handles an --output that names a single file or standard output. The client writes both
+// of these itself. Flags.apply has stored the path in job.Spec as the workers' output folder, so
+// resolveOutput removes that folder.
 func (f *Flags) resolveOutput(job *Job) error {
 	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
 	switch path := to.GetFolder(); {

@@ -14,8 +14,10 @@ import (
 func embedModules(spec *pb.JobSpec) error {
 	for _, stage := range api.Stages(spec) {
 		path, _, ok := api.SplitPython(stage.GetPython())
+		// Skip the stage if it names no Python file or already has the source code. If the function's name
+		// is malformed, api.Check reports that later.
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
-			continue // api.Check reports a malformed name, and an inline module needs no file
+			continue
 		}
 		text, err := readModule(path)
 		if err != nil {

@@ -42,8 +42,8 @@ func formatFlags() *Flags {
 	return f
 }
 
-// splitTableOption parses TABLE.FLAG=VALUE. TABLE may be a path that contains dots and equals signs, so
-// the split is at the first ".FLAG=" that names a known format flag.
+// splitTableOption parses TABLE.FLAG=VALUE. TABLE may be a path that contains dots and equals signs.
+// TABLE therefore ends at the first ".FLAG=" where FLAG is a known format flag.
 func splitTableOption(s string) (table, option, value string, ok bool) {
 	table = s
 	for _, flag := range formatFlags().all {

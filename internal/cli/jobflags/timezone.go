@@ -32,11 +32,11 @@ func localTimeZone() string {
 	return name
 }
 
-// CheckTimeZone returns a fault if neither the system nor DuckDB knows the named time zone. A binary
-// that was built without DuckDB accepts every name. The parameter file is the job file to mention in the
-// fault, and may be empty.
-func CheckTimeZone(name, file string) api.Faults {
-	if _, err := time.LoadLocation(name); err == nil { // try the system's time zones first, because opening DuckDB is slow
+// CheckTimeZone returns a fault if the named time zone is unknown to both the system and DuckDB. If the
+// binary was built without DuckDB, every name passes. The fault mentions jobFile, which may be empty.
+func CheckTimeZone(name, jobFile string) api.Faults {
+	// Try the system's time zones first, because opening DuckDB is slow.
+	if _, err := time.LoadLocation(name); err == nil {
 		return nil
 	}
 	db, err := duckdb.Open()
@@ -47,5 +47,5 @@ func CheckTimeZone(name, file string) api.Faults {
 	if db.Exec(context.Background(), "SET TimeZone = "+duckdb.QuoteString(name)) == nil {
 		return nil
 	}
-	return api.Faults{{File: file, Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
+	return api.Faults{{File: jobFile, Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
 }

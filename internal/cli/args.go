@@ -12,8 +12,8 @@ const (
 	whichJobs = "which jobs? Give job IDs from millrace list"
 )
 
-// exactlyOne returns a check that a command has exactly one argument. If the argument is missing, the
-// error message is question.
+// exactlyOne returns a validator that requires exactly one argument. If the argument is missing, the
+// error shows the given question.
 func exactlyOne(question string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch len(args) {
@@ -26,8 +26,8 @@ func exactlyOne(question string) cobra.PositionalArgs {
 	}
 }
 
-// oneOrMore returns a check that a command has at least one argument. If it has none, the error
-// message is question.
+// oneOrMore returns a validator that requires at least one argument. If there is none, the error shows
+// the given question.
 func oneOrMore(question string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {

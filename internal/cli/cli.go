@@ -72,13 +72,14 @@ type app struct {
 	settings   []settings.Setting // each setting's value, and where that value came from
 	file       *settings.File     // the parsed config file; nil if there is none
 
-	// drains is true in `millrace worker`, which finishes its running batches after the first SIGINT
-	// or SIGTERM. The second signal then cancels stopNow, and the third exits the process.
+	// drains is true if the command is `millrace worker`. After the first SIGINT or SIGTERM, a worker
+	// finishes its running batches. The second signal cancels the context stopNow, and the third exits
+	// the process.
 	drains  atomic.Bool
 	stopNow context.Context // cancelled when a draining worker must stop immediately
 
 	events       eventLog
-	statsWritten bool // the --stats file has the summary of this command's job
+	statsWritten bool // true once the job's summary was written to the --stats file
 	flushTraces  func()
 }
 
@@ -115,20 +116,21 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	defer stop()
 	root := a.root()
 	defer func() { a.flushTraces() }()
-	help := output.New(a.stdout, nil) // records write errors, which cobra ignores when it prints the help
+	// Cobra ignores write errors when it prints the help, so this writer remembers them.
+	help := output.New(a.stdout, nil)
 	root.SetOut(help)
 	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
 	return a.report(a.endReports(ctx, cmd, cmp.Or(err, help.Err())))
 }
 
-// duplicateWindow is how long after the first SIGINT or SIGTERM a further signal is ignored. The
-// timeout(1) command sends its signal twice: to the process, and then to the process group.
+// duplicateWindow is the period after the first SIGINT or SIGTERM in which further signals are ignored.
+// The timeout(1) command sends its signal twice: to the process, and then to the process group.
 const duplicateWindow = 20 * time.Millisecond
 
 // untilSignal returns a context that is cancelled by the first SIGINT or SIGTERM. The second signal
-// exits the process. If a.drains is set, the second signal cancels a.stopNow instead, and the third
-// exits.
+// exits the process. In `millrace worker`, the second signal cancels a.stopNow instead, and the third
+// exits the process.
 //
 // untilSignal also catches SIGPIPE, so that a write to a closed pipe returns an error. Ignoring
 // SIGPIPE would have the same effect, but child processes would then ignore the signal too.
@@ -156,7 +158,8 @@ func (a *app) untilSignal() (context.Context, func()) {
 	return ctx, func() { cancel(nil) }
 }
 
-// interrupted is the error that context.Cause returns after a signal has cancelled the context.
+// interrupted is the error for a SIGINT or SIGTERM. It is the cause of the context that the signal
+// cancels.
 type interrupted struct{ by os.Signal }
 
 // isInterrupted reports whether a signal has cancelled ctx. If so, it also returns the exit status
@@ -279,12 +282,12 @@ Exit statuses:
 	return root
 }
 
-// flagsOfOtherTools maps a flag that users know from other tools, such as -j, to the Millrace flag
-// that does the same, such as --slots.
+// flagsOfOtherTools maps the flags of other tools to their Millrace equivalents. For example, -j maps
+// to --slots.
 var flagsOfOtherTools = map[string]string{"j": "slots", "jobs": "slots", "o": "json", "output": "json", "server": "join"}
 
-// suggestFlag returns a "did you mean" suffix if err is about an unknown flag. It returns "" for other
-// errors, or if cmd has no flag to suggest.
+// suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" if err
+// is another kind of error, or if cmd has no similar flag.
 func suggestFlag(cmd *cobra.Command, err error) string {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {

@@ -28,12 +28,12 @@ const (
 // quotes, and evaluates the line at the next Tab. So a name with shell syntax could run a command.
 var shellSafe = regexp.MustCompile(`^[\pL\pN][\pL\pN._@:+-]*$`)
 
-// nameSource asks a coordinator for the candidates of tab completion, such as job IDs or worker
-// names. Each candidate comes with a description.
+// nameSource asks a coordinator for tab completion candidates, such as job IDs or worker names. Each
+// candidate comes with a description.
 type nameSource func(context.Context, *connection) ([]cobra.Completion, error)
 
-// jobFilters maps a command's name to a filter for the job IDs that tab completion offers. Commands
-// without an entry offer all jobs.
+// jobFilters selects the jobs that tab completion offers. The key is a command's name. A command
+// without an entry offers all jobs.
 var jobFilters = map[string]func(*pb.Job) bool{
 	"cancel": isLive,
 	"pause":  func(job *pb.Job) bool { return isLive(job) && !job.GetPaused() },
@@ -45,8 +45,8 @@ var jobFilters = map[string]func(*pb.Job) bool{
 func isLive(job *pb.Job) bool { return !api.Ended(job.GetState()) }
 
 // addCompletions sets up tab completion for the arguments of cmd and its subcommands. The first
-// placeholder in a command's usage line selects the candidates: job IDs for ID, and worker names for
-// NAME.
+// placeholder in a command's usage line selects the candidates. The placeholder ID selects job IDs, and
+// NAME selects worker names.
 func (a *app) addCompletions(cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
 		a.addCompletions(sub)
@@ -76,9 +76,9 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 	}
 }
 
-// completeNames calls source to get candidates for tab completion, and returns those that start with
-// the typed text. It leaves out names that are already in args, and names that don't match shellSafe.
-// Errors are ignored, because printing one would garble the line that the user is typing.
+// completeNames fetches candidates for tab completion, and returns those that start with the typed
+// text. It leaves out names that are already in args or are unsafe in a shell. Errors are ignored,
+// because printing one would garble the line that the user is typing.
 func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
 	const directive = cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveKeepOrder
 	names, err := a.fetchNames(cmd, source)
@@ -92,13 +92,14 @@ func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string
 	return names[:min(len(names), maxCompletions)], directive
 }
 
-// fetchNames connects to a coordinator, and calls source to get candidates for tab completion. It
-// first loads cmd's settings, so that completion and cmd use the same coordinator.
+// fetchNames connects to a coordinator, and calls the function source to get candidates for tab
+// completion. It first loads cmd's settings, to find the coordinator that cmd would use.
 func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Completion, error) {
 	if err := a.loadSettings(cmd); err != nil {
 		return nil, err
 	}
-	a.level = slog.LevelError // hide warnings from renewing the certificate from `millrace login`
+	// Connecting may renew the certificate from `millrace login`. Hide any warnings about that.
+	a.level = slog.LevelError
 	ctx, cancel := context.WithTimeout(cmd.Context(), completeWithin)
 	defer cancel()
 	conn, err := a.connect(ctx, clientOptionsOf(cmd))
@@ -109,8 +110,8 @@ func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Complet
 	return source(ctx, conn)
 }
 
-// jobIDs returns a nameSource for the IDs of the jobs that match filter, newest first. It puts prefix
-// before each ID. A nil filter matches all jobs.
+// jobIDs returns a nameSource that lists job IDs, newest first. Each ID starts with the given prefix.
+// The given filter selects the jobs; a nil filter selects all jobs.
 func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
 	return func(ctx context.Context, conn *connection) (ids []cobra.Completion, err error) {
 		jobs, err := conn.AllowStale().List(ctx, maxListed)
@@ -139,8 +140,8 @@ func bannedNames(ctx context.Context, conn *connection) ([]cobra.Completion, err
 	return names, err
 }
 
-// described returns a candidate for tab completion with its description. It replaces control
-// characters in name and description, because both may come from other users.
+// described returns a tab completion candidate that has a description. It replaces control characters
+// in the name and the description, because both may come from other users.
 func described(name, description string) cobra.Completion {
 	return cobra.CompletionWithDesc(view.Plain(name), view.Plain(strings.TrimSpace(description)))
 }

@@ -62,8 +62,8 @@ type connection struct {
 	tls    identity.Files
 }
 
-// isForeign reports whether the job belongs to a different user than the one in conn's certificate. It
-// returns false if conn doesn't use TLS, because users are then not authenticated.
+// isForeign reports whether the job belongs to another user. The current user is the name in conn's
+// certificate. Without TLS, users are not authenticated, and isForeign returns false.
 func (conn *connection) isForeign(job *pb.Job) bool {
 	if !conn.tls.Set() {
 		return false
@@ -72,8 +72,8 @@ func (conn *connection) isForeign(job *pb.Job) bool {
 	return err != nil || keeper.Name() != job.GetUser()
 }
 
-// connect creates a client for the coordinators in o.server. It makes a network call only if the
-// certificate from `millrace login` is due for renewal.
+// connect creates a client for the coordinators in o.server. It renews the certificate from `millrace
+// login` if that is due. Otherwise it makes no network call.
 func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error) {
 	if o.pki != "" {
 		if err := usePKI(o.pki, identity.Operator, &o.tls); err != nil {
@@ -142,8 +142,8 @@ func serverAddress(text string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
-// callError adds an exit status to err, the error of a request to the coordinator. If no coordinator
-// answered, callError also adds advice, such as to set --server.
+// callError adds an exit status to the error from a coordinator request. If no coordinator answered,
+// callError also adds advice on starting one or setting --server.
 func (conn *connection) callError(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, context.Cause(ctx)}
@@ -172,7 +172,7 @@ func transportMessage(err error) string {
 	return strings.TrimPrefix(strings.TrimSuffix(text, `"`), "Error while dialing: ")
 }
 
-// withConnection connects to a coordinator, calls the function do, and closes the connection.
+// withConnection connects to a coordinator, calls the given function, and closes the connection.
 func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*connection) error) error {
 	conn, err := a.connect(ctx, o)
 	if err != nil {
@@ -182,8 +182,8 @@ func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*con
 	return do(conn)
 }
 
-// connected sets up cmd as a command that talks to a coordinator, and returns cmd. It adds --server,
-// --pki and --tls-*, and sets cmd.RunE to connect and then call the function do.
+// connected makes cmd a client of a coordinator, and returns cmd. It adds --server, --pki and --tls-*.
+// When cmd runs, it connects and then calls the given function.
 func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
 	o := addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

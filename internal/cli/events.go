@@ -19,23 +19,22 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// eventLog writes a job's events to the file that --events names. The last line is always an end
-// event, which holds the outcome. The eventLog lasts as long as the command, so the end event is
-// written even if the command fails before the job starts or after the job ends.
+// eventLog writes a job's events to the --events file. The last line is always an "end" event, which
+// holds the outcome. That event is written even if the command fails before the job starts or after the
+// job ends.
 type eventLog struct {
 	path   string // empty without --events
 	opened bool   // true once openEvents was called, even if opening the file failed
 
 	mu      sync.Mutex
 	file    *flagFile   // nil before openEvents, and again after the end event
-	summary *pb.Summary // the end event's content; until the job ends, the job's latest status
-	err     error       // the first write error; after it, only the end event is written
+	summary *pb.Summary // the job's latest status or final outcome; becomes the end event
+	err     error       // the first write error; once it is set, all events but the end event are dropped
 }
 
 var eventsRule = earlierOutput("events", func(e *pb.Event) bool { return e.GetTime() != nil && e.GetKind() != nil })
 
-// openEvents opens the file that --events names, if that flag is set. Only the first call has an
-// effect.
+// openEvents opens the --events file, if that flag is set. Later calls do nothing.
 func (a *app) openEvents(ctx context.Context, files commandFiles) error {
 	if a.events.opened {
 		return nil
@@ -48,10 +47,11 @@ func (a *app) openEvents(ctx context.Context, files commandFiles) error {
 	return err
 }
 
-// endReports writes the last event to the --events file. If cmd failed before it had a job, endReports
-// also records the error in the --stats file, so that an earlier run's statistics don't pass for this
-// run's. err is the error that cmd returned. endReports returns err or, if err is nil, any error from
-// writing the events.
+// endReports writes the last event to the --events file. The parameter err is the error that cmd
+// returned. If cmd failed before it had a job, that error also replaces an earlier run's statistics in
+// the --stats file. Otherwise the old statistics would look current.
+//
+// endReports returns err. If err is nil, it returns any error from writing the events.
 func (a *app) endReports(ctx context.Context, cmd *cobra.Command, err error) error {
 	if err != nil && cmd.Flags().Lookup(eventsFlag) != nil {
 		// The command may have failed before it parsed the job. Treat every argument as an input file,
@@ -85,8 +85,8 @@ func (a *app) replaceEarlierStats(ctx context.Context, files commandFiles, err e
 	}
 }
 
-// write appends an event to the --events file as one line of JSON. An end event is only saved in
-// l.summary, because l.end writes that event later, with the command's final error.
+// write appends an event to the --events file as one line of JSON. The end event is an exception: write
+// saves it in l.summary. The method l.end writes it later, when the command's final error is known.
 func (l *eventLog) write(event *pb.Event) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -102,8 +102,8 @@ func (l *eventLog) write(event *pb.Event) {
 	}
 }
 
-// end writes the last event, which holds the job's summary and err, and closes the file. Later calls
-// do nothing.
+// end writes the last event and closes the file. The event holds the job's summary and the given error.
+// Later calls do nothing.
 func (l *eventLog) end(err error) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -131,24 +131,26 @@ func (l *eventLog) endBeforeExit(signal interrupted) {
 	}
 }
 
-// withError returns a copy of summary with its error fields set from err. A nil summary counts as
-// empty. A nil err clears the fields, and an exitError without a message leaves them unchanged.
+// withError returns a copy of the summary, and sets the copy's error fields from err. A nil summary
+// counts as empty. If err is nil, the fields are cleared. If err is an exitError without a message, the
+// fields are unchanged.
 func withError(summary *pb.Summary, err error) *pb.Summary {
 	summary = proto.CloneOf(cmp.Or(summary, &pb.Summary{}))
 	exit, hasStatus := errors.AsType[*exitError](err)
 	switch {
-	case err == nil: // the runner's error may be a closed pipe, which is no failure
+	case err == nil:
+		// The command succeeded, but the summary may hold a harmless error, such as a closed pipe.
 		summary.Error, summary.ErrorCode = "", ""
 	case hasStatus && exit.err == nil:
 	case !hasStatus && summary.GetJob() == nil, hasStatus && exit.status == statusUsage:
-		// The command line, job file or a setting was invalid. Cobra's own errors, such as an unknown
-		// command, have no exit status and occur before a job exists.
+		// The command line, the job file or a setting was invalid. This case includes Cobra's own
+		// errors, such as an unknown command. They have no exit status, and occur before a job exists.
 		runner.SetError(summary, api.Invalid, err)
 	case hasStatus && exit.status > statusSignal:
 		runner.SetError(summary, api.Cancelled, err)
 	default:
-		// Keep the summary's error code if there is one. err may be a reworded error that no longer
-		// carries the original code.
+		// Keep the summary's error code if there is one, because err may have lost its code when it was
+		// reworded.
 		code := summary.GetErrorCode()
 		runner.SetError(summary, api.CodeOf(err), err)
 		summary.ErrorCode = cmp.Or(code, summary.GetErrorCode())

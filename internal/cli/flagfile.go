@@ -38,13 +38,13 @@ type commandFiles struct {
 // file's content. An empty file can always be overwritten.
 type contentRule struct {
 	replaceable func(io.Reader) bool
-	// refusal is the end of the error message "FILE already exists ...", which the user gets if
-	// replaceable returns false.
+	// refusal completes the error message "FILE already exists ...". The user sees that message if the
+	// file may not be overwritten.
 	refusal string
 }
 
-// flagFile is an output file that a flag such as --stats names. It is open for writing, but keeps its
-// old content until the first write.
+// flagFile is the output file of a flag such as --stats. It is open for writing, but keeps its old
+// content until the first write.
 type flagFile struct {
 	file    *os.File
 	created bool // this command created the file
@@ -52,7 +52,7 @@ type flagFile struct {
 }
 
 // openFlagFile opens the output file of a flag such as --stats. It returns nil if the flag is not set.
-// It fails if the job reads the file, if another flag names the same file, or if rule forbids
+// It fails if the job reads the file, if another flag names the same file, or if the given rule forbids
 // overwriting the file's content.
 func (a *app) openFlagFile(ctx context.Context, files commandFiles, flag string, rule contentRule) (*flagFile, error) {
 	path := files.outputs[flag]
@@ -103,9 +103,8 @@ func descriptorOf(path string) (int, bool) {
 	return fd, ok && err == nil
 }
 
-// inheritedFile returns a duplicate of fd, a file descriptor inherited from the parent process.
-// Opening the path /dev/fd/N instead would fail for a socket, and would lose a regular file's current
-// offset.
+// inheritedFile duplicates a file descriptor that this process inherited from its parent. Opening the
+// path /dev/fd/N instead would fail for a socket, and would lose a regular file's current offset.
 func inheritedFile(fd int, path string) (*os.File, error) {
 	// Accept only inherited descriptors. They never have FD_CLOEXEC set, whereas the descriptors that
 	// Go opens always do.
@@ -122,8 +121,8 @@ func inheritedFile(fd int, path string) (*os.File, error) {
 	return os.NewFile(uintptr(duplicate), path), nil
 }
 
-// checkOutputPath returns an error if the output file of the given flag is also an input of the job,
-// another output of the command, or inside the output folder.
+// checkOutputPath checks the output file of the given flag. It returns an error if the file is an input
+// of the job, is another output of the command, or is inside the output folder.
 func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag string) error {
 	path := files.outputs[flag]
 	info, err := os.Stat(path)
@@ -152,13 +151,14 @@ func isSameFile(path string, file fs.FileInfo) bool {
 	return err == nil && os.SameFile(info, file)
 }
 
-// isOpenAs reports whether a stream of the process is a certain file.
+// isOpenAs reports whether a stream, such as standard output, is connected to the given file.
 func isOpenAs(stream *os.File, file fs.FileInfo) bool {
 	info, err := stream.Stat()
 	return err == nil && os.SameFile(info, file)
 }
 
-// isRedirectedTo reports whether standard output or standard error goes to a regular file.
+// isRedirectedTo reports whether standard output or standard error goes to the given file. It returns
+// false for special files, such as terminals and pipes.
 func (a *app) isRedirectedTo(file fs.FileInfo) bool {
 	return file.Mode().IsRegular() && (isOpenAs(a.stdout, file) || isOpenAs(a.stderr, file))
 }
@@ -208,14 +208,15 @@ func (rule contentRule) allows(path string) bool {
 }
 
 // maxMessageJSON is the maximum number of bytes that earlierOutput reads to decode a file's first JSON
-// message. The largest message fits: a dead letter with a 1 MiB record in which every byte is escaped.
+// message. The limit is enough for the largest message: a dead letter with a fully escaped 1 MiB
+// record.
 const maxMessageJSON = 16 << 20
 
-// earlierOutput returns a contentRule that lets a flag such as --stats overwrite the file that the
-// flag wrote in an earlier run. Such a file starts with a JSON value that is a message of type M.
+// earlierOutput returns a contentRule that lets a flag such as --stats overwrite its own output from an
+// earlier run. Such a file starts with a JSON message of type M.
 //
-// isComplete checks that the message has its essential fields, because {} is valid for every type.
-// name is what the error message calls the output, such as "statistics".
+// The function isComplete checks that the message has its essential fields, because {} is valid for
+// every type. The parameter name describes the output in error messages, as in "statistics".
 func earlierOutput[M any, P interface {
 	*M
 	proto.Message
@@ -246,8 +247,8 @@ func (f *flagFile) Write(p []byte) (int, error) {
 	return f.file.Write(p)
 }
 
-// Close closes the file. It also removes the file if this command created it and never wrote to it. f
-// may be nil.
+// Close closes the file. It also removes the file if this command created it and never wrote to it.
+// Closing a nil flagFile does nothing.
 func (f *flagFile) Close() error {
 	if f == nil {
 		return nil

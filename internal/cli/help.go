@@ -20,8 +20,8 @@ type flagGroup struct {
 	flags []string
 }
 
-// otherLimits is a placeholder in flagGroup.flags. It stands for each flag that sets one of a job's
-// limits.* fields and that no flagGroup lists by name.
+// otherLimits is a placeholder in flagGroup.flags. It stands for the flags that set a job's limits.*
+// fields. Flags that a group lists by name are left out.
 const otherLimits = "limits.*"
 
 // runGroups are the sections of flags in `run --help`. The most commonly used sections come first.
@@ -61,8 +61,8 @@ func groupFlags(cmd *cobra.Command, groups []flagGroup) {
 	})
 }
 
-// names returns the names of g's flags. It replaces the placeholder otherLimits with the flags that
-// set a job's limits.* fields, except for flags that one of the given groups lists by name.
+// names returns the names of g's flags. It expands the placeholder otherLimits into the flags for a
+// job's limits.* fields. The expansion skips flags that any group already lists by name.
 func (g flagGroup) names(all []flagGroup) []string {
 	at := slices.Index(g.flags, otherLimits)
 	if at < 0 {

@@ -21,8 +21,8 @@ func (a *app) jobCommand(use, short, long, example string, action jobAction) *co
 	})
 }
 
-// eachJob calls action for each job ID, and continues after an error. It returns the errors joined
-// into one, with the highest of their exit statuses.
+// eachJob applies the action to each job, and continues after an error. It joins all errors into one,
+// which has the highest of their exit statuses.
 func eachJob(ctx context.Context, conn *connection, ids []string, action jobAction) error {
 	var errs []error
 	status := statusFailed
@@ -41,8 +41,8 @@ func eachJob(ctx context.Context, conn *connection, ids []string, action jobActi
 	return &exitError{status, errors.Join(errs...)}
 }
 
-// printJobState prints a job's ID and state. If err is not nil, it only returns err, so that callers
-// can write a.printJobState(conn.Pause(ctx, id)).
+// printJobState prints a job's ID and state. If err is not nil, it prints nothing and returns err.
+// Callers can therefore write a.printJobState(conn.Pause(ctx, id)).
 func (a *app) printJobState(job *pb.Job, err error) error {
 	switch {
 	case err != nil:

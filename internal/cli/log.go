@@ -16,7 +16,7 @@ var (
 	logFormats = []string{"text", "json"}
 )
 
-// setLevel sets the log level from --log or, without that flag, to the command's default.
+// setLevel sets the log level from --log. Without that flag, it uses the command's default level.
 func (a *app) setLevel(command string) error {
 	if a.logLevel != "" {
 		return a.level.UnmarshalText([]byte(a.logLevel))

@@ -24,7 +24,8 @@ func (a *app) printJSONLine(v any) error { return view.WriteJSONLine(a.stdout, v
 // printTable writes a table to standard output, fitted to the terminal.
 func (a *app) printTable(t *view.Table) error { return t.Write(a.stdout, terminalWidth(a.stdout)) }
 
-// terminalWidth returns the width of a terminal in characters, or 0 if the file is not a terminal.
+// terminalWidth returns the width of a terminal in characters. It returns 0 if the file is not a
+// terminal.
 func terminalWidth(file *os.File) int {
 	width, _, err := term.GetSize(int(file.Fd()))
 	if err != nil {

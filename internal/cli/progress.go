@@ -28,8 +28,8 @@ const (
 	// minBarWidth is the width to which the bar may shrink to make room for the statistics next to
 	// it.
 	minBarWidth = 12
-	// minRoomForBar is the free width that a line needs before minBarWidth is reserved for the bar.
-	// With less free width, the statistics next to the bar may use all of it.
+	// minRoomForBar is a threshold for a line's free width. At or above it, the bar gets at least
+	// minBarWidth. Below it, the statistics may take all the free width.
 	minRoomForBar = 40
 )
 
@@ -38,12 +38,12 @@ const (
 type progressBar struct {
 	to      *os.File
 	enabled bool
-	// status is what the bar displays. The field is atomic, because the goroutine that draws the bar
-	// reads the field and must never wait for mu.
+	// status is what the bar displays. It is atomic so that the drawing goroutine can read it without
+	// waiting for mu.
 	status atomic.Pointer[barStatus]
 
 	mu      sync.Mutex
-	timer   *time.Timer   // calls show after barDelay; nil before the first update
+	timer   *time.Timer   // makes the bar appear after barDelay; nil before the first update
 	bars    *mpb.Progress // nil unless the bar is visible
 	bar     *mpb.Bar
 	stopped bool
@@ -53,13 +53,13 @@ type progressBar struct {
 type barStatus struct {
 	job        *pb.Job
 	activity   *pb.Activity // a step such as an upload, shown instead of the job's progress; may be nil
-	since      time.Time    // when activity started; if activity is nil, when job was last updated
+	since      time.Time    // when the activity started, or else when the job's status was last updated
 	cancelling bool
 	waiting    string // why the job is waiting; empty if it isn't
 }
 
 // newProgressBar returns a progress bar that draws on the given file. The bar stays hidden if the
-// argument wanted is false, or if the file is not a terminal.
+// caller doesn't want it, or if the file is not a terminal.
 func newProgressBar(to *os.File, wanted bool) *progressBar {
 	p := &progressBar{to: to, enabled: wanted && term.IsTerminal(int(to.Fd()))}
 	p.status.Store(&barStatus{})
@@ -92,8 +92,8 @@ func (p *progressBar) setWaiting(reasons string) {
 	p.update(func(s *barStatus) { s.waiting = reasons })
 }
 
-// update calls change to modify the bar's status. The first update starts a timer that shows the bar
-// after barDelay.
+// update applies the given change to the bar's status. The first update starts a timer that shows the
+// bar after barDelay.
 func (p *progressBar) update(change func(*barStatus)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -142,7 +142,8 @@ func (p *progressBar) stop() {
 	}
 }
 
-// Write prints text above the bar. If the bar is not visible, it writes straight to p.to.
+// Write prints text above the bar. If the bar is not visible, the text goes straight to the underlying
+// file.
 func (p *progressBar) Write(text []byte) (int, error) {
 	p.mu.Lock()
 	bars := p.bars
@@ -155,8 +156,8 @@ func (p *progressBar) Write(text []byte) (int, error) {
 	return p.to.Write(text)
 }
 
-// position returns the amount of work that is done, and the total amount. During an activity such as
-// an upload, both are the activity's bytes. Otherwise they measure the job's progress.
+// position returns the amount of finished work and the total amount. During an activity such as an
+// upload, both numbers count bytes. Otherwise they measure the job's progress.
 func (s *barStatus) position() (done, total int64) {
 	if s.activity != nil {
 		return min(s.activity.GetBytesDone(), s.activity.GetBytesTotal()), s.activity.GetBytesTotal()
@@ -191,9 +192,9 @@ func (s *barStatus) headline() string {
 	return fmt.Sprintf("%3d%%", 100*done/total)
 }
 
-// figures returns the statistics to the right of the bar, such as the speed and the time left. room is
-// the available width. The least important statistics are dropped until the text fits.
-func (s *barStatus) figures(room int, now time.Time) string {
+// figures returns the statistics to the right of the bar, such as the speed and the time left. It drops
+// the least important statistics until the text fits in the available width.
+func (s *barStatus) figures(width int, now time.Time) string {
 	var parts []string
 	switch {
 	case s.activity.GetKind() == pb.ActivityKind_ACTIVITY_KIND_UPLOADING:
@@ -203,15 +204,16 @@ func (s *barStatus) figures(room int, now time.Time) string {
 	default:
 		parts = s.jobFigures(now.Sub(s.since))
 	}
-	if room >= minRoomForBar {
-		room -= minBarWidth + 2
+	if width >= minRoomForBar {
+		width -= minBarWidth + 2
 	}
-	for len(parts) > 1 && len(strings.Join(parts, "  ")) > room-1 {
-		parts = slices.Delete(parts, len(parts)-2, len(parts)-1) // drop the second to last part; keep the last, which shows the time
+	for len(parts) > 1 && len(strings.Join(parts, "  ")) > width-1 {
+		// Drop the second-to-last part. The last part shows the time, and always stays.
+		parts = slices.Delete(parts, len(parts)-2, len(parts)-1)
 	}
 	text := strings.Join(parts, "  ")
 	if s.waiting != "" {
-		text = view.Clip(text, max(room-1, view.MinWidth))
+		text = view.Clip(text, max(width-1, view.MinWidth))
 	}
 	return " " + text
 }
@@ -227,8 +229,8 @@ func (s *barStatus) uploadFigures(elapsed time.Duration) []string {
 	return []string{sent, seconds(time.Duration(float64(elapsed)*float64(total-done)/float64(done))) + " left"}
 }
 
-// jobFigures returns the job's statistics for the progress bar, most important first. The last one is
-// always the remaining or elapsed time. age is the time since the job's last progress event.
+// jobFigures returns the job's statistics for the progress bar, most important first. They end with the
+// remaining or elapsed time. The parameter age is the time since the job's last progress event.
 func (s *barStatus) jobFigures(age time.Duration) []string {
 	stats := s.job.GetStats()
 	if s.waiting != "" {

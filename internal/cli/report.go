@@ -57,8 +57,8 @@ func (a *app) addReportFlags(cmd *cobra.Command, o *reportOptions) {
 	f.Var(reportPath(&a.events.path), eventsFlag, "write progress, program output, bad records and the outcome to this `file` or pipe, as JSON lines")
 }
 
-// reportPath returns the value of a flag that names a file to write, and stores that name in path.
-// It refuses a name that looks like a flag, as in `--stats --json`.
+// reportPath returns a pflag.Value for a flag that names an output file. The value stores the file's
+// name in *path. It refuses a name that looks like a flag, as in `--stats --json`.
 func reportPath(path *string) pflag.Value {
 	return settings.Func("string", func(s string) error {
 		if strings.HasPrefix(s, "-") && s != jobflags.Stdout {
@@ -89,9 +89,9 @@ var (
 	deadLettersRule = earlierOutput("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
 )
 
-// reporter handles the events that package runner emits while a job runs. It shows them on the
-// terminal, and writes the files that --events, --stats and --dead-letters name. At the end, it turns
-// the job's outcome into an exit status.
+// reporter handles the runner's events while a job runs. It shows them on the terminal, and writes the
+// --events, --stats and --dead-letters files. At the end, it turns the job's outcome into an exit
+// status.
 type reporter struct {
 	app     *app
 	options *reportOptions
@@ -104,14 +104,14 @@ type reporter struct {
 	lettersErr  error // the first error from writing to deadLetters
 	bar         *progressBar
 
-	readsStdin bool        // the job reads standard input; saved here because running the job changes spec
+	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
 	waitText   string      // the latest explanation of why the job is waiting
 	first      *pb.Job     // the job's status in the first progress event
 	summary    *pb.Summary // the job's outcome; nil until the end event arrives
 }
 
-// newReporter creates a reporter, and opens the files that --events, --stats and --dead-letters name.
-// A wrong path therefore fails before the job starts. The caller must close the reporter.
+// newReporter creates a reporter, and opens the --events, --stats and --dead-letters files. A wrong
+// path therefore fails before the job starts. The caller must close the reporter.
 func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpec, o *reportOptions) (*reporter, error) {
 	r := &reporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
 	r.bar = newProgressBar(a.stderr, !o.quiet && !o.explain)
@@ -157,9 +157,9 @@ func (r *reporter) openOutput() (err error) {
 	return r.withStatus(r.out.Prepare(r.spec, r.app.functions))
 }
 
-// newOutput returns a writer that prints a job's data to the given file. If the file is a terminal,
-// the writer calls beforeResult before it prints a result, and replaces control characters in the data
-// of another user's job. conn and beforeResult may be nil.
+// newOutput returns a writer that prints a job's data to the given file. On a terminal, the writer
+// calls beforeResult before it prints a result. It also replaces control characters there if the job
+// belongs to another user. The parameters conn and beforeResult may be nil.
 func newOutput(to *os.File, conn *connection, beforeResult func()) *output.Writer {
 	if !term.IsTerminal(int(to.Fd())) {
 		return output.New(to, nil)
@@ -179,22 +179,22 @@ func (r *reporter) close() {
 	}
 }
 
-// runnerOptions returns the options that make package runner send its events and the job's result to
-// r.
+// runnerOptions returns options that direct the runner's events and the job's result to this reporter.
 func (r *reporter) runnerOptions() runner.Options {
 	hasEvents := r.app.events.path != ""
 	return runner.Options{
 		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain,
-		WantWaiting: hasEvents || r.showsWaiting(), WantProgramOutput: hasEvents, WantDeadLetters: hasEvents || r.deadLetters != nil,
+		WantWaiting: hasEvents || r.shouldExplainWaiting(), WantProgramOutput: hasEvents, WantDeadLetters: hasEvents || r.deadLetters != nil,
 	}
 }
 
-// showsWaiting reports whether to tell the user why the job is waiting. --quiet hides the reasons,
-// unless the job has --follow: such a job could wait forever without explanation.
-func (r *reporter) showsWaiting() bool { return !r.options.quiet || r.spec.GetFollow() != nil }
+// shouldExplainWaiting reports whether to tell the user why the job is waiting. The --quiet flag
+// normally hides the reason. A job with --follow always shows the reason, because such a job can wait
+// forever.
+func (r *reporter) shouldExplainWaiting() bool { return !r.options.quiet || r.spec.GetFollow() != nil }
 
-// note prints a message for the user, and records it in the --events file. If hint is true, --quiet
-// hides the message. An empty text is ignored.
+// note prints a message for the user, and records it in the --events file. The --quiet flag hides a
+// message that is marked as a hint. An empty message is ignored.
 func (r *reporter) note(text string, hint bool) {
 	if text != "" {
 		r.handle(&pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_Note{Note: &pb.Note{Text: strings.ToValidUTF8(text, "?"), Hint: hint}}})
@@ -227,19 +227,20 @@ func (r *reporter) handle(event *pb.Event) {
 	}
 }
 
-// showWaiting shows text, the reason why the job is waiting, in the progress bar. If the bar is
-// disabled and r.showsWaiting is true, each new reason is printed as a line instead.
-func (r *reporter) showWaiting(text string) {
-	r.bar.setWaiting(text)
-	isNew := text != "" && view.WithoutDurations(text) != view.WithoutDurations(r.waitText)
-	if r.waitText = text; isNew && r.showsWaiting() && !r.bar.enabled {
-		fmt.Fprintf(r.app.stderr, "millrace: job %s waits: %s\n", r.first.GetId(), text)
+// showWaiting tells the user why the job is waiting. The reason appears in the progress bar. Without a
+// bar, each new reason is printed on its own line. The --quiet flag hides these lines, unless the job
+// has --follow.
+func (r *reporter) showWaiting(reason string) {
+	r.bar.setWaiting(reason)
+	isNew := reason != "" && view.WithoutDurations(reason) != view.WithoutDurations(r.waitText)
+	if r.waitText = reason; isNew && r.shouldExplainWaiting() && !r.bar.enabled {
+		fmt.Fprintf(r.app.stderr, "millrace: job %s waits: %s\n", r.first.GetId(), reason)
 	}
 }
 
-// finish completes a command. err is the error from running the job with package runner. finish writes
-// the --stats and --dead-letters files and, if the job has ended, calls print to show the outcome. The
-// returned error sets the command's exit status.
+// finish completes a command by writing the --stats and --dead-letters files. If the job has ended, it
+// also calls the function print to show the outcome. The parameter err is the error from running the
+// job. The returned error sets the command's exit status.
 func (r *reporter) finish(err error, print func() error) error {
 	if r.app.isStdoutError(err) && isClosedPipe(err) { // the next program in the pipeline, such as head, has read enough
 		return r.writeFiles(nil)
@@ -251,7 +252,8 @@ func (r *reporter) finish(err error, print func() error) error {
 	}
 	printErr := print()
 	if e, ok := errors.AsType[*api.Error](err); ok && e.Code == api.Failed && r.summary.GetJob().GetFailure() != nil {
-		err = &exitError{status: statusFailed} // no message: print has already shown the job's failure
+		// The job's failure was already printed above, so this error has no message.
+		err = &exitError{status: statusFailed}
 	}
 	if err = cmp.Or(fileErr, err, printErr); err == nil && r.hasBadRecords() {
 		return &exitError{status: statusFailed}
@@ -295,9 +297,9 @@ func (r *reporter) writeFiles(jobErr error) error {
 	return nil
 }
 
-// hasBadRecords reports whether the command must fail because the job skipped bad records. It is
-// always false with --allow-bad. If `millrace retry` has rerun bad records, only the records that
-// failed again count.
+// hasBadRecords reports whether the command must fail because the job skipped bad records. It is always
+// false with --allow-bad. After `millrace retry` has rerun bad records, it counts the records that
+// failed again.
 func (r *reporter) hasBadRecords() bool {
 	bad := r.summary.GetJob().GetStats().GetCounters().GetRecordsSkipped()
 	if retry := r.summary.GetRetry(); retry.GetRecords() > 0 {

@@ -25,8 +25,8 @@ func addPKIFlag(f settings.Flags, folder *string) {
 	f.Text(folder, "pki", "folder", "", "the key folder from millrace certs; a client uses its operator certificate")
 }
 
-// usePKI fills the empty paths in files with the role's certificate, the role's key and the CA
-// certificate. These are in the --pki folder, which `millrace certs` creates.
+// usePKI fills in the TLS paths that are still empty. It uses the role's certificate and key, and the
+// CA certificate, from the --pki folder. The command `millrace certs` creates that folder.
 func usePKI(folder string, role identity.Role, files *identity.Files) error {
 	in := mtls.FilesIn(folder, string(role))
 	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}
@@ -36,7 +36,8 @@ func usePKI(folder string, role identity.Role, files *identity.Files) error {
 	return nil
 }
 
-// networkSettings points to the values of the network flags that coordinators and workers both have.
+// networkSettings holds pointers to the values of the network flags. Coordinators and workers both have
+// these flags.
 type networkSettings struct {
 	advertise, gossipKeyFile, gossipProfile *string
 	insecure                                *bool

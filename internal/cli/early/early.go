@@ -9,7 +9,7 @@ import (
 	"runtime/debug"
 )
 
-// These are values of GOGC: the growth of the heap, in percent, that starts a garbage collection.
+// These are values of GOGC. A garbage collection starts when the heap has grown by this percentage.
 const (
 	// firstGC applies until the first garbage collection. Go scales its minimum heap of 4 MiB by
 	// GOGC/100, so the first collection starts at 32 MiB.

@@ -10,7 +10,8 @@ import (
 )
 
 func init() {
-	// Guess from the raw arguments whether a query will run. A wrong guess only opens DuckDB needlessly.
+	// Guess from the raw arguments whether a query will run. A wrong guess is harmless: DuckDB is
+	// opened but not used.
 	if slices.Contains(os.Args, "run") && slices.Contains(os.Args, "--sql") {
 		startup.OpenAhead()
 		DelayCollection() // garbage collection would compete for CPU with the goroutine that opens DuckDB

@@ -29,20 +29,22 @@ type File struct {
 	// Path is the file's path.
 	Path string
 
-	fields map[string]map[string]*field // by section (a command's name, or "" for the top level), then by key
+	// fields is indexed by section, and then by key. A section is a command's name. The top level is
+	// the section "".
+	fields map[string]map[string]*field
 	faults api.Faults
 }
 
 // field is one setting in the config file, with its position.
 type field struct {
-	texts        []string // the value as text; several entries only if list is true
+	texts        []string // the value as text; a YAML list or mapping has one text per entry
 	list         bool
 	line, column int
 }
 
-// Read reads a config file, and checks it against the settings of cmds. The error lists every problem
-// with its position. Checking overwrites the flag values of cmds, so the caller must not run these
-// commands afterwards.
+// Read reads a config file, and checks it against the settings of the given commands. The error lists
+// every problem with its position. The check overwrites the commands' flag values, so the caller must
+// not run these commands afterwards.
 func Read(path string, cmds []*cobra.Command) (*File, error) {
 	data, err := readAtMost(path, MaxFileBytes)
 	if err != nil {
@@ -115,8 +117,8 @@ func (f *field) applyTo(flag *pflag.Flag) error {
 	return nil
 }
 
-// check validates each setting in the config file by setting the flag of the same name in cmds.
-// Problems are recorded in f.faults.
+// check validates each setting in the config file. To do so, it assigns the value to the matching flag
+// in cmds. Problems are recorded in f.faults.
 func (f *File) check(cmds []*cobra.Command) {
 	known := map[string]map[string]*pflag.Flag{"": {}}
 	for _, cmd := range cmds {
@@ -154,8 +156,8 @@ func (f *File) fault(at *field, path, problem, meant string) {
 	})
 }
 
-// parse reads the file's settings from YAML data. sections lists the command names that may start a
-// section. An empty file is valid.
+// parse reads the file's settings from YAML data. The parameter sections holds the command names that
+// may start a section. An empty file is valid.
 func (f *File) parse(data []byte, sections []string) {
 	defer func() {
 		if recover() != nil { // the YAML library panics on some malformed input
@@ -187,7 +189,7 @@ func (f *File) syntaxFault(err error) {
 	f.fault(at, "the file", "can't be read as YAML", problem)
 }
 
-// parseSection reads the fields of a command's section, or of the top level if section is empty.
+// parseSection reads the fields of one section. An empty section name means the file's top level.
 func (f *File) parseSection(section string, node ast.Node, sections []string) {
 	fields, ok := pairsOf(node)
 	if !ok {

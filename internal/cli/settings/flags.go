@@ -15,7 +15,7 @@ import (
 )
 
 // Flags adds settings to a command's flags. Each method takes a pointer to the variable that receives
-// the value, and the variable's initial value is the default. If the default is computed at run time
+// the value. The variable's initial value is the default. If the default is computed at run time
 // instead, describe it in the argument defaultText, as in "all cores".
 type Flags struct{ *pflag.FlagSet }
 
@@ -31,9 +31,9 @@ func (v *value) String() string     { return v.show() }
 func (v *value) Type() string       { return v.kind }
 func (v *value) Set(s string) error { return v.parse(s) }
 
-// Func returns a pflag.Value that calls parse with the flag's argument. The help shows kind as the
-// placeholder for the argument. The flag is read only from the command line, unless the caller makes
-// it a setting with Mark.
+// Func returns a pflag.Value that passes the flag's argument to the function parse. The parameter kind
+// is the argument's placeholder in the help, such as "file". To let the environment and the config file
+// set the flag too, call Mark.
 func Func(kind string, parse func(string) error) pflag.Value {
 	var text string
 	return &value{kind: kind, show: func() string { return text }, parse: func(s string) error {
@@ -45,8 +45,7 @@ func Func(kind string, parse func(string) error) pflag.Value {
 	}}
 }
 
-// add adds a setting of type T. The function parse converts text to a T, and show converts a T to
-// text.
+// add adds a setting of type T. The functions parse and show convert the value from and to text.
 func add[T any](f Flags, to *T, name, kind, defaultText, usage string, parse func(string) (T, error), show func(T) string) *pflag.Flag {
 	v := &value{kind: kind, show: func() string { return show(*to) }}
 	v.parse = func(s string) error {
@@ -64,7 +63,8 @@ func add[T any](f Flags, to *T, name, kind, defaultText, usage string, parse fun
 	return flag
 }
 
-// Text adds a string setting. The help shows kind as the placeholder for the value.
+// Text adds a string setting. The parameter kind is the value's placeholder in the help, such as
+// "file".
 func (f Flags) Text(to *string, name, kind, defaultText, usage string) {
 	add(f, to, name, kind, defaultText, usage, func(s string) (string, error) { return s, nil },
 		func(s string) string { return s })
@@ -91,7 +91,7 @@ func (f Flags) Duration(to *time.Duration, name, defaultText string, minimum tim
 	add(f, to, name, "time", defaultText, usage, Time(minimum), showTime(defaultText))
 }
 
-// Time returns a parser for durations that rejects values below the minimum.
+// Time returns a function that parses a duration. The function rejects values below the minimum.
 func Time(minimum time.Duration) func(string) (time.Duration, error) {
 	return func(s string) (time.Duration, error) {
 		d, err := api.ParseDuration(s)
@@ -184,8 +184,8 @@ func (f Flags) List(to *[]string, name, kind, defaultText, usage string) {
 	flag.Value.(*value).reset = func() { given = false }
 }
 
-// Pairs adds a setting that is a map, given as NAME=VALUE pairs. The function check validates each
-// pair, and may be nil.
+// Pairs adds a map setting, which the user writes as NAME=VALUE pairs. The optional function check
+// validates each pair.
 func (f Flags) Pairs(to *map[string]string, name, kind, usage string, check func(name, value string) error) {
 	flag := add(f, to, name, kind, "", usage, func(s string) (map[string]string, error) {
 		texts, err := splitList(s)

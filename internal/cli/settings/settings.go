@@ -40,13 +40,13 @@ const (
 type Setting struct {
 	// Name is the name of the flag, and the key in the config file.
 	Name string
-	// Value is the setting's value as text. For a default that is computed at run time, it is a
-	// description such as "all cores".
+	// Value is the setting's value as text. If the value is a default that is computed at run time,
+	// Value is a description such as "all cores".
 	Value string
 	// Origin is the kind of source, such as FromFlag.
 	Origin string
-	// Where names the environment variable, or the config file and line, that the value comes from. It
-	// is empty for a flag or a default.
+	// Where locates the value's source: an environment variable's name, or a config file's path and
+	// line. It is empty for a flag or a default.
 	Where string
 }
 
@@ -58,9 +58,9 @@ func Variable(name string) string {
 // annotation is the key of the flag annotation that marks a setting.
 const annotation = "millrace_setting"
 
-// Mark makes a flag a setting, so that the environment and the config file can set the flag too.
-// defaultText describes a default that is computed at run time, such as "all cores". For a fixed
-// default, defaultText is empty.
+// Mark turns a flag into a setting, so that the environment and the config file can set the flag too.
+// If the default is computed at run time, describe it in defaultText, as in "all cores". Otherwise
+// leave defaultText empty.
 func Mark(flag *pflag.Flag, defaultText string) {
 	if flag.Annotations == nil {
 		flag.Annotations = map[string][]string{}
@@ -68,7 +68,6 @@ func Mark(flag *pflag.Flag, defaultText string) {
 	flag.Annotations[annotation] = []string{defaultText}
 }
 
-// isSetting reports whether a flag is a setting.
 func isSetting(flag *pflag.Flag) bool { return flag.Annotations[annotation] != nil }
 
 // Default returns a setting's default value as text. For a default that is computed at run time, it
@@ -93,9 +92,9 @@ func Of(cmd *cobra.Command) []*pflag.Flag {
 	return all
 }
 
-// Resolve fills in the settings that the command line doesn't give, from the environment or the config
-// file. lookup reads an environment variable, and file may be nil. Resolve returns all of the command's
-// settings with their origins. The error lists every invalid value.
+// Resolve reads settings from the environment and the config file. Values from the command line take
+// precedence. The function lookup reads an environment variable. The config file may be nil. Resolve
+// returns all of the command's settings with their origins. The error lists every invalid value.
 func Resolve(cmd *cobra.Command, lookup func(string) (string, bool), file *File) ([]Setting, error) {
 	var all []Setting
 	var errs []error
@@ -131,11 +130,11 @@ func resolve(flag *pflag.Flag, section string, lookup func(string) (string, bool
 	return s, nil
 }
 
-// Path returns the path of the config file to read. named is the path that the user gave. If named is
-// empty, Path returns the first of SearchPaths that exists, or "" if none exists.
-func Path(named string, lookup func(string) (string, bool)) string {
-	if named != "" {
-		return named
+// Path chooses the config file to read. It returns userPath if that is set. Otherwise it returns the
+// first existing file in SearchPaths. If there is none, it returns "".
+func Path(userPath string, lookup func(string) (string, bool)) string {
+	if userPath != "" {
+		return userPath
 	}
 	for _, path := range SearchPaths(lookup) {
 		if _, err := os.Stat(path); err == nil {

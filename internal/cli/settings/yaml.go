@@ -27,9 +27,9 @@ func pairsOf(node ast.Node) ([]*ast.MappingValueNode, bool) {
 	return nil, false
 }
 
-// read stores a YAML value in f.texts. A scalar becomes one text, a list becomes one text per item, and
-// a mapping becomes one NAME=VALUE text per entry. It returns false for any other form, such as a nested
-// list.
+// read stores a YAML value in f.texts. A scalar becomes one text. A list becomes one text per item. A
+// mapping becomes one NAME=VALUE text per entry. The method returns false for any other form, such as a
+// nested list.
 func (f *field) read(node ast.Node) bool {
 	if fields, ok := pairsOf(node); ok {
 		f.list = true
@@ -58,8 +58,8 @@ func (f *field) read(node ast.Node) bool {
 	return ok
 }
 
-// scalar returns the text of a YAML scalar, or false for other nodes. Numbers and booleans keep their
-// original spelling, so that they are parsed as on the command line.
+// scalar returns the text of a YAML scalar. It returns false if the node is not a scalar. Numbers and
+// booleans keep their original spelling, so that they are parsed as on the command line.
 func scalar(node ast.Node) (string, bool) {
 	switch n := node.(type) {
 	case *ast.StringNode:

@@ -203,14 +203,6 @@ func ensureSource(spec *pb.JobSpec) *pb.Source {
 	return spec.Source
 }
 
-// ensureSink returns the job's sink, and creates it if it is missing.
-func ensureSink(spec *pb.JobSpec) *pb.Sink {
-	if spec.Sink == nil {
-		spec.Sink = &pb.Sink{}
-	}
-	return spec.Sink
-}
-
 // ensureBatching returns the job's batching options, and creates them if they are missing.
 func ensureBatching(spec *pb.JobSpec) *pb.Batching {
 	if spec.Batch == nil {

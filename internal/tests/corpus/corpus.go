@@ -1,5 +1,5 @@
 // Package corpus finds test files that come from other projects' test suites, and so are not in
-// this repository. The variable MILLRACE_TEST_DATA names their folder, as an absolute path.
+// this repository. The variable TEST_CORPUS names their folder, as an absolute path.
 // CONTRIBUTING.md lists what the folder holds.
 package corpus
 
@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-const variable = "MILLRACE_TEST_DATA"
+const variable = "TEST_CORPUS"
 
 // Files returns the paths that match a pattern within the corpus. The test is skipped if there is
 // no corpus, and fails if there is one and nothing matches.

@@ -282,9 +282,9 @@ func (a *app) layoutOf(ctx context.Context, conn *connection, id string) (l inpu
 	return l, nil
 }
 
-// header returns the start of an exported file. If the job skips the first lines of each input file,
-// the header starts with that many empty lines. The same job can then read the export. The column
-// names follow, if there are any.
+// header returns the first lines of a file of exported dead letters. They are one empty line for each
+// line that --csv-skip skips, and then the column names, if any. With this header, the same job can
+// read the exported file.
 func (l inputLayout) header() []byte {
 	skipped := bytes.Repeat([]byte{l.dialect.Newline()}, l.skip)
 	if l.names == nil {

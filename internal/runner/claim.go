@@ -85,7 +85,8 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 	return c, err
 }
 
-// readClaim reads the claim with the given object name from a store. It returns nil if there is none.
+// readClaim reads an object that records which job uses a --key or an output folder. It returns nil if
+// the object doesn't exist.
 func readClaim(ctx context.Context, from store.Store, name string) (*claim, error) {
 	text, err := framing.ReadSingle(ctx, from, name, maxClaimBytes)
 	if errors.Is(err, store.ErrMissing) {

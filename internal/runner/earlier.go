@@ -59,8 +59,8 @@ func (r *run) copyResults(ctx context.Context, folder string) (*pb.JobSpec, erro
 	return copies, nil
 }
 
-// copyResult waits for an earlier job, whose name has the form job:ID. It writes that job's result to a
-// new file in the given folder, and returns the file's path.
+// copyResult downloads the result that an input of the form job:ID names. It waits for that job to end,
+// writes the result to a new file in the given folder, and returns the file's path.
 func (r *run) copyResult(ctx context.Context, name, folder string) (path string, err error) {
 	id := strings.TrimPrefix(name, ResultPrefix)
 	var job *pb.Job

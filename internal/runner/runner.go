@@ -100,7 +100,8 @@ func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Opti
 	switch last := r.latest.Load(); {
 	case last.GetFailure() != nil:
 		outcome.Folder, outcome.Whole = "", false
-		// A failed retry of dead letters leaves the job done, so followOnCluster returns no error for it.
+		// When a retry of dead letters fails, the job's state is still DONE, and followOnCluster returns nil.
+		// So the failure is reported here.
 		if err == nil {
 			err = failureError("the retry", last)
 		}

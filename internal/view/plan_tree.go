@@ -153,8 +153,8 @@ func repeatOf(stage *pb.StagePlan) *pb.RepeatStep {
 	return nil
 }
 
-// scanLine describes the files that a stage reads. The coordinator truncates a plan's list of files, so
-// the description may give only a lower bound for a table's size, or no size.
+// scanLine describes the files that a stage reads: the job's input, or one of its tables. The
+// coordinator truncates a plan's list of files, so a table's size may be a lower bound, or missing.
 func (t tree) scanLine(scan *pb.Scan) string {
 	table := scan.GetTable()
 	if table == nil {
@@ -175,8 +175,8 @@ func sourceName(plan *pb.Plan) string {
 	return "table " + Plain(plan.GetTable().GetName()) + " (the source)"
 }
 
-// filesLine describes a set of files by their number, size and format. It adds up the sizes in sample.
-// If sample holds fewer than total files, the line says "at least" before the size.
+// filesLine describes a set of files by their number, size and format. The parameter sample may list
+// only some of the files. The size then starts with "at least", or is left out if the list is empty.
 func filesLine(plan *pb.Plan, sample []*pb.Fragment, total int64) string {
 	line := Count(total, "file", "files") + ", "
 	var bytes int64

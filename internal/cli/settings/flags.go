@@ -184,7 +184,7 @@ func (f Flags) List(to *[]string, name, kind, defaultText, usage string) {
 	flag.Value.(*value).reset = func() { given = false }
 }
 
-// Pairs adds a map setting, which the user writes as NAME=VALUE pairs. The optional function check
+// Pairs adds a map setting, which the user writes as NAME=VALUE pairs. If check is not nil, it
 // validates each pair.
 func (f Flags) Pairs(to *map[string]string, name, kind, usage string, check func(name, value string) error) {
 	flag := add(f, to, name, kind, "", usage, func(s string) (map[string]string, error) {

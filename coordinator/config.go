@@ -41,7 +41,7 @@ type Config struct {
 	// Lasting keeps the ledger's log in Store. Jobs then outlive this process, and coordinators
 	// that share the store elect a leader. Without it, promises don't wait.
 	Lasting bool
-	// Secured marks the log as that of a fleet with certificates.
+	// Secured marks the log as that of a cluster with certificates.
 	Secured bool
 	// Address is this coordinator's advertised address, of at most 255 bytes. Lasting needs it.
 	Address string

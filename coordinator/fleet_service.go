@@ -47,7 +47,7 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 	})
 }
 
-// wanted returns how many slots the fleet needs, and how many workers of average size that is.
+// wanted returns how many slots the cluster needs, and how many workers of average size that is.
 func (l *leader) wanted(now []why.Worker) (slots, workers int) {
 	slots = l.ledger.Wanted(l.now)
 	have, attached := 0, 0

@@ -76,7 +76,8 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	if reasons := l.ledger.Hopeless(id); reasons != nil {
 		view.Notes = append(view.Notes, "No attached worker can run it: "+why.Sentence(reasons)+".")
 	}
-	if late := l.now.Add(v.Skew + v.Stats.Remaining).Sub(plan.Time(v.Settings.FinishBy)); v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0 && late > 0 {
+	worksToDeadline := v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0
+	if late := l.now.Add(v.Skew + v.Stats.Remaining).Sub(plan.Time(v.Settings.FinishBy)); worksToDeadline && late > 0 {
 		view.Notes = append(view.Notes, fmt.Sprintf("At this speed it will finish %v late (--finish-by).", why.Shown(late)))
 	}
 	return view, nil

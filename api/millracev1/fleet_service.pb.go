@@ -4,7 +4,7 @@
 // 	protoc        (unknown)
 // source: millrace/v1/fleet_service.proto
 
-// The public service for the fleet.
+// The public service for the cluster.
 
 package millracev1
 
@@ -476,7 +476,7 @@ type ListWorkersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The workers, sorted by name.
 	Workers []*Worker `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
-	// The slots that the fleet needs to finish all jobs by their finish_by, for autoscaling.
+	// The slots that the cluster needs to finish all jobs by their finish_by, for autoscaling.
 	WantedSlots uint32 `protobuf:"varint,2,opt,name=wanted_slots,json=wantedSlots,proto3" json:"wanted_slots,omitempty"`
 	// wanted_slots as a number of workers, assuming the size of the attached ones.
 	WantedWorkers uint32 `protobuf:"varint,3,opt,name=wanted_workers,json=wantedWorkers,proto3" json:"wanted_workers,omitempty"`

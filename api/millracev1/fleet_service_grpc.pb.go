@@ -4,7 +4,7 @@
 // - protoc             (unknown)
 // source: millrace/v1/fleet_service.proto
 
-// The public service for the fleet.
+// The public service for the cluster.
 
 package millracev1
 
@@ -53,7 +53,7 @@ type FleetServiceClient interface {
 	// other calls, it works on a standby and while the store fails.
 	DescribeCoordinator(ctx context.Context, in *DescribeCoordinatorRequest, opts ...grpc.CallOption) (*DescribeCoordinatorResponse, error)
 	// Ban makes all coordinators refuse a name and close its connections, or lifts
-	// the ban. FAILED_PRECONDITION: the fleet has no certificates, or the ban would
+	// the ban. FAILED_PRECONDITION: the cluster has no certificates, or the ban would
 	// hit the caller.
 	Ban(ctx context.Context, in *BanRequest, opts ...grpc.CallOption) (*BanResponse, error)
 	// ListBans returns the banned names.
@@ -170,7 +170,7 @@ type FleetServiceServer interface {
 	// other calls, it works on a standby and while the store fails.
 	DescribeCoordinator(context.Context, *DescribeCoordinatorRequest) (*DescribeCoordinatorResponse, error)
 	// Ban makes all coordinators refuse a name and close its connections, or lifts
-	// the ban. FAILED_PRECONDITION: the fleet has no certificates, or the ban would
+	// the ban. FAILED_PRECONDITION: the cluster has no certificates, or the ban would
 	// hit the caller.
 	Ban(context.Context, *BanRequest) (*BanResponse, error)
 	// ListBans returns the banned names.

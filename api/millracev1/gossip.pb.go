@@ -23,7 +23,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// MemberMetadata describes a process to the other members of its fleet; at most 511 bytes.
+// MemberMetadata describes a process to the other members of its cluster; at most 511 bytes.
 type MemberMetadata struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// "coordinator" or "worker".

@@ -72,12 +72,12 @@ func (x *RenewCertificateRequest) GetSigningRequest() []byte {
 	return nil
 }
 
-// RenewCertificateResponse has the credentials and addresses that a fleet member stores.
+// RenewCertificateResponse has the credentials and addresses that a cluster member stores.
 type RenewCertificateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The certificate, in DER.
 	Certificate []byte `protobuf:"bytes,1,opt,name=certificate,proto3" json:"certificate,omitempty"`
-	// The certificate authorities that the fleet trusts, in PEM.
+	// The certificate authorities that the cluster trusts, in PEM.
 	Authorities []byte `protobuf:"bytes,2,opt,name=authorities,proto3" json:"authorities,omitempty"`
 	// For workers: the gossip keys, one per line. Empty if gossip is unencrypted.
 	GossipKeys []byte `protobuf:"bytes,3,opt,name=gossip_keys,json=gossipKeys,proto3" json:"gossip_keys,omitempty"`

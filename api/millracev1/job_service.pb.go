@@ -501,7 +501,7 @@ type SlotTime struct {
 	Raced *durationpb.Duration `protobuf:"bytes,4,opt,name=raced,proto3" json:"raced,omitempty"`
 	// Other attempts whose work was discarded.
 	Refused *durationpb.Duration `protobuf:"bytes,5,opt,name=refused,proto3" json:"refused,omitempty"`
-	// Idle slots of the fleet while the job ran.
+	// Idle slots of the cluster while the job ran.
 	Idle          *durationpb.Duration `protobuf:"bytes,6,opt,name=idle,proto3" json:"idle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

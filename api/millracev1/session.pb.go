@@ -300,7 +300,7 @@ func (x *SessionRequest) GetLastPiece() bool {
 // Attach introduces a worker, and lists the leases that it still holds.
 type Attach struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The worker's name, unique in the fleet; at most 63 bytes.
+	// The worker's name, unique in the cluster; at most 63 bytes.
 	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
 	// Increases with each session. A later session of the same process replaces an earlier one.
 	Session uint64 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"`

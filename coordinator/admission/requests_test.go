@@ -206,7 +206,7 @@ func TestIdleStreamsDoNotBlockTheCaller(t *testing.T) {
 			if err := conn.Invoke(t.Context(), pb.JobService_UploadFile_FullMethodName, &pb.UploadFileRequest{}, &pb.UploadFileResponse{}); err != nil {
 				t.Errorf("an upload, beside idle streams of %s: %v", idle, err)
 			}
-			time.Sleep(time.Hour)
+			<-time.After(time.Hour) // advances the fake clock of synctest
 			if n := taken(g.gate.permits); n != 0 {
 				t.Fatalf("after an hour, idle streams of %s hold %d permits", idle, n)
 			}
@@ -245,7 +245,7 @@ func TestMissingPiecesEndTheSubmission(t *testing.T) {
 			}
 			for _, piece := range pieces {
 				if piece == pause {
-					time.Sleep(arrivalGrace)
+					<-time.After(arrivalGrace) // advances the fake clock of synctest
 				}
 				_ = stream.Send(piece) // RecvMsg returns the error
 			}

@@ -21,7 +21,7 @@ func (l *Ledger) checkRunnableLater(j *job) {
 // runnableDue fails a job that no worker could run for WaitForWorker.
 func (l *Ledger) runnableDue(j *job) {
 	reasons := l.Hopeless(j.ID)
-	if reasons == nil || l.fleet.Attached() == 0 { // a fleet may still be started
+	if reasons == nil || l.fleet.Attached() == 0 { // a cluster may still be started
 		j.runnableAt = l.now
 	}
 	if l.now.Sub(j.runnableAt) < l.cfg.WaitForWorker {

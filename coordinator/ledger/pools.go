@@ -22,7 +22,7 @@ type pool struct {
 	stages     int               // how many stages use the pool
 	hadMember  bool
 	slots      int    // of the members that are ready
-	slotsAt    uint64 // the fleet's version when slots was counted
+	slotsAt    uint64 // the cluster's version when slots was counted
 }
 
 // Names of processors that run programs.

@@ -18,7 +18,7 @@ const (
 	reserveDivisor = 10
 )
 
-// Wanted returns how many slots the fleet needs to finish every job in time. A job needs its
+// Wanted returns how many slots the cluster needs to finish every job in time. A job needs its
 // remaining work, at the rate of one busy slot, divided by its remaining time. Rates that exclude
 // idle time converge in few steps (V. Kalavri et al., Three steps is all you need, OSDI 2018).
 func (l *Ledger) Wanted(at plan.Time) int {

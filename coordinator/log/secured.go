@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// securedMark is an empty object that marks the log of a fleet with certificates. It lies
+// securedMark is an empty object that marks the log of a cluster with certificates. It lies
 // among the entries, so every backup has it and a full store has room for it. It is not a
 // fact, because a coordinator must know it before it listens, even if the log is damaged.
 const securedMark = consensus.Prefix + "secured"

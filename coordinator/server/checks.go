@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 )
 
-// checkSecured rejects the store of a fleet with certificates if TLS is off. Otherwise a forgotten
+// checkSecured rejects the store of a cluster with certificates if TLS is off. Otherwise a forgotten
 // flag would show all jobs to everyone.
 func (s *Server) checkSecured(ctx context.Context) error {
 	if s.config.TLS.Set() || s.config.Insecure {
@@ -19,7 +19,7 @@ func (s *Server) checkSecured(ctx context.Context) error {
 	}
 	secured, err := log.Secured(ctx, s.store)
 	if secured {
-		return fmt.Errorf("the jobs in %s belong to a fleet with certificates, and everyone could read them here: "+
+		return fmt.Errorf("the jobs in %s belong to a cluster with certificates, and everyone could read them here: "+
 			"give --tls-cert, --tls-key and --tls-ca, or allow it with --insecure", s.config.Store)
 	}
 	return err

@@ -52,7 +52,7 @@ func (c connections) HandleConn(ctx context.Context, event stats.ConnStats) {
 	}
 }
 
-// limit returns how many connections a caller may have. All workers of a fleet may share one
+// limit returns how many connections a caller may have. All workers of a cluster may share one
 // host without TLS, or one certificate that is not bound to a worker's name.
 func (c connections) limit(ctx context.Context) int {
 	if identity.Require(ctx, identity.Worker) == nil && identity.RequireName(ctx, "") == nil {

@@ -26,7 +26,7 @@ type Config struct {
 	// Join lists the seed members as "host:port". A name means all addresses that it resolves
 	// to, and is resolved again periodically.
 	Join []string
-	// KeyFile is the path of the fleet's key file. Without it, gossip is neither encrypted nor
+	// KeyFile is the path of the cluster's key file. Without it, gossip is neither encrypted nor
 	// authenticated.
 	KeyFile string
 	// Profile is "lan", "wan" or "local". The default is "local" if the advertised address is

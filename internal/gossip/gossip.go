@@ -31,10 +31,10 @@ import (
 	"github.com/millrace/millrace/internal/connlimit"
 )
 
-// label is in every packet. It keeps other programs that use memberlist out of the fleet.
+// label is in every packet. It keeps other programs that use memberlist out of the cluster.
 const label = "millrace/1"
 
-// Gossip is this process's membership in the fleet.
+// Gossip is this process's membership in the cluster.
 type Gossip struct {
 	config     Config
 	profile    profile
@@ -56,7 +56,7 @@ type Gossip struct {
 	closed bool
 }
 
-// Start binds the ports and answers other members. Run joins the fleet.
+// Start binds the ports and answers other members. Run joins the cluster.
 func Start(ctx context.Context, c Config) (*Gossip, error) {
 	if err := c.check(); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
@@ -150,7 +150,7 @@ func (g *Gossip) watchList() {
 }
 
 // refreshInterval is short enough to see a suspicion before it ends. Like the suspicion
-// timeout, it grows with the size of the fleet.
+// timeout, it grows with the size of the cluster.
 func (g *Gossip) refreshInterval() time.Duration {
 	scale := max(1, math.Log10(float64(g.list.NumMembers())))
 	return time.Duration(scale * float64(g.profile.base.ProbeInterval))
@@ -238,7 +238,7 @@ func (g *Gossip) Leave(within time.Duration) error {
 	err := g.list.Leave(within)
 	g.mu.Unlock()
 	if err != nil {
-		err = fmt.Errorf("leave the fleet: no member was notified within %v", within)
+		err = fmt.Errorf("leave the cluster: no member was notified within %v", within)
 	}
 	return errors.Join(err, g.close())
 }

@@ -15,7 +15,7 @@ import (
 // left or died. The list that it sends to a joining member has both. So each member runs a
 // second memberlist, the listReader, which joins it over an in-process pipe to get that list.
 // The reader has left before its first join, and memberlist ignores an unknown member that has
-// left, so the reader never appears in the fleet.
+// left, so the reader never appears in the cluster.
 
 // fromPipe appears in memberlist's log lines about the listReader's connections.
 const fromPipe = "from=pipe"

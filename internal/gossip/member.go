@@ -2,7 +2,7 @@ package gossip
 
 import "fmt"
 
-// Role is a member's function in the fleet.
+// Role is a member's function in the cluster.
 type Role string
 
 // The roles.
@@ -43,7 +43,7 @@ func (o Opinion) String() string {
 // LogName is the random name of a coordinator's log. Different stores have different names.
 type LogName = [16]byte
 
-// Member is one process in the fleet. A restarted process is a new member with the same name
+// Member is one process in the cluster. A restarted process is a new member with the same name
 // and a higher incarnation.
 type Member struct {
 	// Name is chosen by the operator.

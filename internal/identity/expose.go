@@ -36,7 +36,7 @@ func CheckExposure(role Role, hasTLS, hasKey, insecure bool, addresses ...string
 	}
 	instead := "listen"
 	if role == Worker {
-		instead = "join a fleet"
+		instead = "join a cluster"
 	}
 	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or accept the risk with --insecure", risks, strings.Join(fix, " and "), instead)
 }
@@ -50,11 +50,11 @@ func Exposure(role Role, hasTLS, hasKey bool, addresses ...string) string {
 	}
 	subject := "listening on " + addresses[i]
 	withoutTLS := "act as a client or a worker: submit jobs, which run programs and read files, and read their results"
-	withoutKey := "join the fleet's gossip and impersonate any worker"
+	withoutKey := "join the cluster's gossip and impersonate any worker"
 	if role == Worker {
 		subject = "a worker on " + cmp.Or(hostOf(addresses[i]), "all addresses")
 		withoutTLS = "impersonate a coordinator, and make workers run programs and read and write files"
-		withoutKey = "join the fleet's gossip and impersonate any member"
+		withoutKey = "join the cluster's gossip and impersonate any member"
 	}
 	var risks []string
 	if !hasTLS {

@@ -109,8 +109,8 @@ func TestExposure(t *testing.T) {
 		{"[::ffff:127.0.0.1]:7", false, false, false, nil},
 		{"0.0.0.0:7", true, true, false, nil},
 		{"0.0.0.0:7", false, false, true, nil},
-		{":7", false, false, false, []string{"submit jobs", "join the fleet's gossip", "--tls-cert", "--gossip-key-file", "--insecure"}},
-		{"10.0.0.1:7", true, false, false, []string{"join the fleet's gossip", "--gossip-key-file"}},
+		{":7", false, false, false, []string{"submit jobs", "join the cluster's gossip", "--tls-cert", "--gossip-key-file", "--insecure"}},
+		{"10.0.0.1:7", true, false, false, []string{"join the cluster's gossip", "--gossip-key-file"}},
 		{"mill.example:7", false, true, false, []string{"submit jobs", "--tls-cert"}},
 		{"7", false, false, true, []string{"not HOST:PORT"}},
 	} {

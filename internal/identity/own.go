@@ -53,7 +53,7 @@ type Own struct {
 
 // OpenOwn opens the certificate in a folder, and creates the folder if necessary. A token,
 // which may be nil, replaces the folder's certificate. An unexpired certificate is kept if the
-// token has expired, or if the same fleet issued the certificate after the token.
+// token has expired, or if the same cluster issued the certificate after the token.
 func OpenOwn(dir string, token *Token) (*Own, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -78,7 +78,7 @@ func (o *Own) Files() Files {
 	return Files{Cert: pair, Key: pair, CA: filepath.Join(o.dir, mtls.CAFile)}
 }
 
-// GossipKeyFile returns the path of the fleet's gossip keys, or "" if there are none.
+// GossipKeyFile returns the path of the cluster's gossip keys, or "" if there are none.
 func (o *Own) GossipKeyFile() string {
 	path := filepath.Join(o.dir, ownKeys)
 	if _, err := os.Stat(path); err != nil {

@@ -95,7 +95,7 @@ func TestExpiredToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	if now, err := o.leaf(); err != nil || !mtls.PeerOf(now).Has(Newcomer) {
-		t.Errorf("another fleet's token didn't replace the certificate: %v", err)
+		t.Errorf("another cluster's token didn't replace the certificate: %v", err)
 	}
 	wantError(t, tryRefresh(t, o, address, ""), "was signed by", "use certificates of one CA")
 }

@@ -28,7 +28,7 @@ import (
 // The limits on certificate requests.
 const (
 	maxRequestBytes = 4 << 10
-	// The rate limit. The burst lets a whole fleet start at once.
+	// The rate limit. The burst lets a whole cluster start at once.
 	signsPerSecond, signBurst = 20, 200
 )
 

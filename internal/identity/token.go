@@ -24,8 +24,8 @@ const (
 	maxTokenBytes = 16 << 10
 )
 
-// Token lets a worker or a person join a fleet. It holds a certificate and key that are
-// exchanged for the holder's own certificate, and the fleet's CAs, gossip keys and addresses.
+// Token lets a worker or a person join a cluster. It holds a certificate and key that are
+// exchanged for the holder's own certificate, and the cluster's CAs, gossip keys and addresses.
 type Token struct {
 	cert tls.Certificate
 	cas  []*x509.Certificate
@@ -34,7 +34,7 @@ type Token struct {
 	addresses  Addresses
 }
 
-// Addresses lists a fleet's coordinators, each as HOST:PORT.
+// Addresses lists a cluster's coordinators, each as HOST:PORT.
 type Addresses struct {
 	Servers []string // for clients
 	Gossip  []string // for joining workers

@@ -112,8 +112,8 @@ func (c *claim) mayBeRunning(host string) bool {
 	return host == "" || host != c.Host || !errors.Is(syscall.Kill(c.Process, 0), syscall.ESRCH)
 }
 
-// hold records in the store that this process runs the job with the given ID. The ID is empty before
-// the job is submitted.
+// hold writes the claim to the store, to mark this process as the one that runs the given job. The
+// job's ID is empty before the job is submitted.
 func (c *claim) hold(ctx context.Context, job string) error {
 	if c == nil || c.Process != 0 && c.Job == job {
 		return nil

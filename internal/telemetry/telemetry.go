@@ -27,7 +27,7 @@ import (
 // address disables the endpoint.
 type Addresses struct {
 	// Metrics serves /metrics. If the process has a certificate, it uses HTTPS and requires a
-	// client certificate from the fleet's CA. Otherwise it uses HTTP.
+	// client certificate from the cluster's CA. Otherwise it uses HTTP.
 	Metrics string
 	// Profiles serves /debug/pprof/ over HTTP.
 	Profiles string
@@ -52,7 +52,7 @@ func (a Addresses) Check(hasTLS, insecure bool) error {
 		flag, address, exposes, fix string
 		safe                        bool
 	}{
-		{"--metrics", a.Metrics, "the fleet's metrics", "give --tls-cert, --tls-key and --tls-ca, or listen on 127.0.0.1", hasTLS},
+		{"--metrics", a.Metrics, "the cluster's metrics", "give --tls-cert, --tls-key and --tls-ca, or listen on 127.0.0.1", hasTLS},
 		{"--pprof", a.Profiles, "the process's profiles and slow it down", "listen on 127.0.0.1", false},
 	} {
 		if at.address == "" {

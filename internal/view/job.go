@@ -67,8 +67,8 @@ func ago(at, now time.Time) string {
 	return fmt.Sprintf("%dd ago", d/(24*time.Hour))
 }
 
-// Job returns labelled lines with a job's name, state, progress and other details. The lines include
-// waitReasons, which explain why the job is waiting.
+// Job returns labelled lines with a job's name, state, progress and other details. The lines say
+// why the job is waiting, unless the job is a stream that reports a status of its own.
 func Job(job *pb.Job, waitReasons []string) string {
 	stats := job.GetStats()
 	counters := stats.GetCounters()

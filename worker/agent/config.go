@@ -31,7 +31,7 @@ type Conn interface {
 
 // Config configures a worker.
 type Config struct {
-	// Name is the worker's name, unique in the fleet.
+	// Name is the worker's name, unique in the cluster.
 	Name string
 	// Slots is how many batches run at once, 1 to session.MaxSlots.
 	Slots int

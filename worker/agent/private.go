@@ -19,7 +19,7 @@ const privateCheckWait = time.Second
 var errReadsPrivate = errors.New("this worker can read the coordinator's private store")
 
 // privateStore is the state of the check that the worker has no access to a private
-// store. The check finds mistakes in a fleet's setup; a hostile worker can lie.
+// store. The check finds mistakes in a cluster's setup; a hostile worker can lie.
 type privateStore struct {
 	probe    atomic.Value // the name that was checked last
 	readable atomic.Bool

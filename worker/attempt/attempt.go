@@ -48,7 +48,7 @@ var (
 	ErrTimeout = errors.New("the batch ran too long")
 )
 
-// Planner makes a job's plan from its spec, its ID and its uploads, for a fleet with some slots.
+// Planner makes a job's plan from its spec, its ID and its uploads, for a cluster with some slots.
 type Planner func(ctx context.Context, job *pb.JobContext, files *uploads.Files, slots int) (*pb.Plan, error)
 
 // Config configures a Runner.

@@ -20,7 +20,7 @@ import (
 
 // Config configures a worker process.
 type Config struct {
-	// Name is the worker's name: 1 to 63 bytes, unique in the fleet. Default: the host name and a
+	// Name is the worker's name: 1 to 63 bytes, unique in the cluster. Default: the host name and a
 	// random suffix.
 	Name string
 	// Join lists gossip addresses of fleet members, as HOST:PORT. Default: the addresses in Token.
@@ -35,7 +35,7 @@ type Config struct {
 	// Advertise is the address that other members use, as HOST or HOST:PORT. Default: the local
 	// address that reaches Join.
 	Advertise string
-	// GossipKeyFile holds the fleet's gossip keys. Without it, gossip is unencrypted.
+	// GossipKeyFile holds the cluster's gossip keys. Without it, gossip is unencrypted.
 	GossipKeyFile string
 	// GossipProfile is lan, wan or local; chosen from the address when empty.
 	GossipProfile string

@@ -41,7 +41,7 @@ func (c Config) place(ctx context.Context) (Config, error) {
 // gossipPort is the default gossip port. It is fixed, so that a firewall rule can name it.
 const gossipPort = "7403"
 
-// host returns the default host to bind for gossip: the local address that reaches the fleet, or
+// host returns the default host to bind for gossip: the local address that reaches the cluster, or
 // the advertised address. If the advertised address belongs to another machine, such as a NAT
 // gateway, traffic may arrive on any interface, so host returns "".
 func (c Config) host(ctx context.Context) (string, error) {

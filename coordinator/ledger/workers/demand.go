@@ -40,7 +40,7 @@ func (w *Worker) awaitsTrial() bool {
 // Ready reports whether the worker's state allows new leases.
 func (w *Worker) Ready() bool { return w.State() == pb.WorkerState_WORKER_STATE_READY }
 
-// reindex updates the fleet's counts after a change to a worker, and moves the worker to the back
+// reindex updates the cluster's counts after a change to a worker, and moves the worker to the back
 // of the list for its new demand. An idle worker whose last batch succeeded goes to the front,
 // because it is awake and its caches are warm.
 func (f *Fleet) reindex(w *Worker) {

@@ -51,7 +51,7 @@ type Fleet struct {
 	Free int
 }
 
-// New returns a fleet without workers.
+// New returns a cluster without workers.
 func New(cfg Config) *Fleet {
 	return &Fleet{cfg: cfg, workers: map[plan.WorkerID]*Worker{}, failing: map[*Worker]bool{}}
 }
@@ -181,7 +181,7 @@ func (f *Fleet) nameTaken(w *Worker, incarnation uint64, at plan.Time) bool {
 }
 
 // heartbeat returns the interval for a worker that attaches now. It aims at no more than 1,000
-// heartbeats per second in the fleet, but at least three per lease period.
+// heartbeats per second in the cluster, but at least three per lease period.
 func (f *Fleet) heartbeat() time.Duration {
 	scaled := time.Duration(f.attached) * time.Millisecond
 	return max(f.cfg.Heartbeat, min(scaled, f.cfg.Lease/3))

@@ -20,7 +20,7 @@ const (
 	// repeatFactor is how many times larger than its broadcast tables a batch should be, since each
 	// batch builds their hash tables again.
 	repeatFactor = 10
-	// manySlots is the least size of the fleet for which a job that sets its partitions is planned.
+	// manySlots is the least size of the cluster for which a job that sets its partitions is planned.
 	manySlots = 64
 )
 

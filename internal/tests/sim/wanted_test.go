@@ -9,7 +9,7 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// An autoscaler resizes the fleet to Wanted every 30 seconds. The size is stable after two steps,
+// An autoscaler resizes the cluster to Wanted every 30 seconds. The size is stable after two steps,
 // and the job finishes in time.
 func TestWantedSlotsConverge(t *testing.T) {
 	const end, step = 6 * time.Minute, time.Minute / 2

@@ -9,7 +9,7 @@ import (
 )
 
 // givenPorts holds the ports that FreePorts has tried. It never returns one twice, because a
-// test may restart its server there, and other members of its fleet keep dialing the port.
+// test may restart its server there, and other members of its cluster keep dialing the port.
 var givenPorts sync.Map
 
 // FreePorts returns n unused ports below the ephemeral range. An outgoing connection could

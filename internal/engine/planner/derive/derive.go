@@ -1,6 +1,6 @@
 // Package derive splits a query over the table `input` into a partial query for each batch, a
 // query that combines neighbouring partials, and a final merge. It splits only the parse trees on
-// its allow-list; every other query runs as one batch, with a reason. For a fleet, Spread divides
+// its allow-list; every other query runs as one batch, with a reason. For a cluster, Spread divides
 // joins, windows and merges too, into stages with exchanges. DuckDB parses and prints the SQL.
 // Nothing here reads data or decides how the input is cut.
 //

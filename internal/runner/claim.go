@@ -30,9 +30,10 @@ type claim struct {
 	// Host and Process identify the process that runs the job. Process is 0 after a clean exit.
 	Host    string
 	Process int
+	Version int // increases each time the claim is stored
 
-	store store.Store
-	name  string // the claim's object name in the store
+	store  store.Store
+	prefix string // the start of the object names of all versions
 }
 
 // maxClaimBytes limits the size of a claim.
@@ -55,9 +56,12 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 	if err != nil || held == "" {
 		return nil, err
 	}
-	c.name = fmt.Sprintf("%s%x.claim", store.RunsPrefix, sha256.Sum256([]byte(held)))
+	c.prefix = fmt.Sprintf("%s%x-", store.RunsPrefix, sha256.Sum256([]byte(held)))
 
-	old, err := readClaim(ctx, all, c.name)
+	old, err := readClaim(ctx, all, c.prefix)
+	if old != nil {
+		c.Version = old.Version
+	}
 	switch {
 	case err != nil:
 		return nil, err
@@ -85,20 +89,30 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 	return c, err
 }
 
-// readClaim reads an object that records which job uses a --key or an output folder. It returns nil if
-// the object doesn't exist.
-func readClaim(ctx context.Context, from store.Store, name string) (*claim, error) {
-	text, err := framing.ReadSingle(ctx, from, name, maxClaimBytes)
-	if errors.Is(err, store.ErrMissing) {
+// readClaim reads the newest version of a claim, which records the job that uses a --key or an output
+// folder. It returns nil if no object has the given prefix.
+func readClaim(ctx context.Context, from store.Store, prefix string) (*claim, error) {
+	c, newest := &claim{store: from, prefix: prefix}, ""
+	for object, err := range from.List(ctx, prefix, "") {
+		if err != nil {
+			return nil, err
+		}
+		newest = object.Name
+	}
+	if newest == "" {
 		return nil, nil
-	} else if errors.Is(err, store.ErrDamaged) {
+	}
+	text, err := framing.ReadSingle(ctx, from, newest, maxClaimBytes)
+	switch {
+	case errors.Is(err, store.ErrMissing):
+		return nil, errors.New("another run with the same --key or output folder is changing the store: try again")
+	case errors.Is(err, store.ErrDamaged):
 		return nil, fmt.Errorf("%w; use another --store", err)
-	} else if err != nil {
+	case err != nil:
 		return nil, err
 	}
-	c := &claim{store: from, name: name}
 	if err := json.Unmarshal(text, c); err != nil {
-		return nil, fmt.Errorf("read %s in the store: %w", name, err)
+		return nil, fmt.Errorf("read %s in the store: %w", newest, err)
 	}
 	return c, nil
 }
@@ -131,26 +145,31 @@ func (c *claim) release(ctx context.Context) error {
 	return c.save(ctx)
 }
 
-// save writes the claim to the store, replacing any earlier version.
+// save stores a new version of the claim, and only then deletes the previous version. So a process that
+// is killed in between leaves no job without a claim.
 func (c *claim) save(ctx context.Context) error {
+	previous := c.objectName()
+	c.Version++
 	text, err := json.Marshal(c)
 	if err == nil {
-		err = c.delete(ctx)
-	}
-	if err == nil {
-		err = c.store.Create(ctx, c.name, bytes.NewReader(framing.Single(text)))
+		err = c.store.Create(ctx, c.objectName(), bytes.NewReader(framing.Single(text)))
 	}
 	if errors.Is(err, store.ErrExists) { // a concurrent run has stored its claim
 		return nil
+	} else if err != nil {
+		return err
 	}
-	return err
+	return c.store.Delete(ctx, previous)
 }
+
+// objectName returns the name of the claim's current version. The names sort by version.
+func (c *claim) objectName() string { return fmt.Sprintf("%s%010d.claim", c.prefix, c.Version) }
 
 func (c *claim) delete(ctx context.Context) error {
 	if c == nil {
 		return nil
 	}
-	return c.store.Delete(ctx, c.name)
+	return store.DeleteAll(ctx, c.store, c.prefix)
 }
 
 // removeJob deletes the claim's job from the store. Then it deletes the job's uncommitted output files,

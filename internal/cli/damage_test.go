@@ -126,7 +126,9 @@ func (w *world) copyStore(store string) string {
 // One changed byte gives the right answer or an error that names its object, and store check names
 // the object too.
 func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
-	longtest.Skip(t)
+	if !longtest.Full() {
+		t.Skip("SKIPPED: it starts dozens of clusters; make long runs it")
+	}
 	needSQL(t)
 	all := manyFilesWorld(t)
 	all.write("big.txt", numbers(30_000))

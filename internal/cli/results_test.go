@@ -47,6 +47,7 @@ func TestPythonResultsInUnusualJobs(t *testing.T) {
 }
 
 func TestDeclaredCSVHasOneHeader(t *testing.T) {
+	needSQL(t)
 	c := newWorld(t, map[string]string{"1.csv": "n\n1\n", "2.csv": "n\n2\n"}).cluster()
 	c.worker("w1")
 	for _, program := range []string{"cat", "tail -n 1"} { // with and without its own header

@@ -163,12 +163,25 @@ func (b *bucket) send(ctx context.Context, u upload, buffer *bytes.Buffer, conte
 			return err
 		}
 		if last {
-			return u.finish(ctx)
+			return b.finish(ctx, u)
 		}
 		if last, err = readPart(buffer, content); err != nil {
 			return err
 		}
 	}
+}
+
+// finish completes an upload, and retries transient errors. If the retries fail too, it returns the
+// first error: the first request may have created the object, and resolveCreate then finds it.
+func (b *bucket) finish(ctx context.Context, u upload) error {
+	first := u.finish(ctx)
+	if first == nil || b.classify(first) != transient {
+		return first
+	}
+	if b.retry(ctx, func() error { return u.finish(ctx) }) == nil {
+		return nil
+	}
+	return first
 }
 
 // readPart fills the buffer with the next part, and reports whether it is the last.

@@ -124,10 +124,10 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/store", "api"},
+	"internal/engine": {"internal/store", "internal/sqlname", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"api"},
-	"internal/engine/reader":    {},
+	"internal/engine/reader":    {"internal/sqlname"},
 
 	"internal/joblog":    {"internal/store", "api"},
 	"internal/store":     {"api"},
@@ -137,7 +137,8 @@ var mayImport = map[string][]string{
 	"internal/connlimit": {},
 	"internal/factsv1":   {"api"},
 	"internal/protolist": {},
-	"api":                {"internal/mtls"},
+	"internal/sqlname":   {},
+	"api":                {"internal/mtls", "internal/sqlname"},
 	"internal/mtls":      {},
 }
 

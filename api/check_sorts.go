@@ -7,6 +7,7 @@ import (
 	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // partitionedOutputs checks sink.files.partition_by.
@@ -27,7 +28,7 @@ func (c *checker) partitionedOutputs(spec *pb.JobSpec) {
 		switch {
 		case name == "":
 			c.add(field, "has an empty name", "list columns of the result")
-		case slices.ContainsFunc(columns[:i], func(earlier string) bool { return strings.EqualFold(earlier, name) }):
+		case slices.ContainsFunc(columns[:i], func(earlier string) bool { return sqlname.Equal(earlier, name) }):
 			c.add(field, "has "+quoted(name)+" twice", "list each column once")
 		case !validInFolderName(name):
 			c.add(field, "has "+quoted(name), `readers don't find that name in a folder's name; rename the column with AS, `+
@@ -40,7 +41,7 @@ func (c *checker) partitionedOutputs(spec *pb.JobSpec) {
 // column's name, they skip hidden folders, and `filename` is their own column.
 func validInFolderName(column string) bool {
 	return !strings.ContainsAny(column, `/\=%?`) && !strings.ContainsFunc(column, unicode.IsControl) &&
-		column[0] != '_' && column[0] != '.' && !strings.EqualFold(column, "filename")
+		column[0] != '_' && column[0] != '.' && !sqlname.Equal(column, "filename")
 }
 
 // sortedStages checks the stages whose input is sorted by key.

@@ -4,12 +4,14 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // SQLName returns a column's name as a user must write it in a query or in --types. It adds
 // quotes only if they are needed.
 func SQLName(name string) string {
-	if bareName.MatchString(name) && !slices.Contains(reservedWords, strings.ToLower(name)) {
+	if bareName.MatchString(name) && !slices.Contains(reservedWords, sqlname.Fold(name)) {
 		return name
 	}
 	return `"` + strings.ReplaceAll(name, `"`, `""`) + `"`

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // TableRef is a place where a query reads a table or a file.
@@ -65,7 +66,7 @@ var (
 )
 
 // IsReader reports whether a query may call a function, such as read_csv, with one path.
-func IsReader(function string) bool { return readerFunctions[strings.ToLower(function)] != 0 }
+func IsReader(function string) bool { return readerFunctions[sqlname.Fold(function)] != 0 }
 
 // token returns a token near the current one; the zero token beyond the ends.
 func (s *refScanner) token(distance int) sqlToken {
@@ -95,7 +96,7 @@ func (s *refScanner) step() {
 	case word == "with" && (before == "(" || s.at == 0 || slices.Contains(showKeywords, before)):
 		level.clause, level.recursive = word, s.token(1).word == "recursive"
 	case level.clause == "with" && word != "recursive" && (before == "with" || before == "recursive" || before == ","):
-		if level.defining = strings.ToLower(s.token(0).text); level.recursive {
+		if level.defining = sqlname.Fold(s.token(0).text); level.recursive {
 			s.define(level)
 		}
 	case word == "join", word == "," && level.clause == "from", expected && (word == "lateral" || word == ":" || s.token(1).word == ":"):
@@ -151,7 +152,7 @@ func (s *refScanner) addRef(takesAlias bool) {
 		ref.Path, ref.Format = s.token(2).text, readerFunctions[first.word]
 		ref.Name = first.word + "(" + ref.Path + ")"
 		s.at += 3
-	case next == "(" || next == "." || s.defined[strings.ToLower(ref.Name)] > 0:
+	case next == "(" || next == "." || s.defined[sqlname.Fold(ref.Name)] > 0:
 		return
 	case first.quote != 0 && strings.ContainsAny(ref.Name, "./"):
 		ref.Path = ref.Name

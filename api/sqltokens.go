@@ -3,6 +3,8 @@ package api
 import (
 	"slices"
 	"strings"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // sqlToken is a word, a quoted text or a punctuation mark of a query.
@@ -48,7 +50,7 @@ func tokenize(query string) (tokens []sqlToken) {
 			if isWordByte(c) {
 				size = wordSize(rest, '$')
 			}
-			t = sqlToken{text: rest[:size], word: strings.ToLower(rest[:size])}
+			t = sqlToken{text: rest[:size], word: sqlname.Fold(rest[:size])}
 		}
 		if t.from, t.to = at, at+size; t.word != "" || t.quote != 0 {
 			tokens = append(tokens, t)

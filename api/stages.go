@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // SourceName is the value of a stage's `reads` that means the job's source.
@@ -106,7 +107,7 @@ func (c *checker) stageName(spec *pb.JobSpec, all []placedStage, i int) {
 // reads checks that a stage reads the source, a table or an earlier stage.
 func (c *checker) reads(spec *pb.JobSpec, all []placedStage, i int) {
 	name, at := all[i].GetReads(), all[i].at+".reads"
-	index, isSource := stageIndex(all, name), strings.EqualFold(name, SourceName)
+	index, isSource := stageIndex(all, name), sqlname.Equal(name, SourceName)
 	switch chained := i == 0 && isSource || i > 0 && index == i-1; {
 	case name == "", chained:
 	case index == i:
@@ -141,12 +142,12 @@ func (c *checker) repeat(spec *pb.JobSpec, stage placedStage) {
 }
 
 func stageIndex(stages []placedStage, name string) int {
-	return slices.IndexFunc(stages, func(s placedStage) bool { return strings.EqualFold(s.GetName(), name) })
+	return slices.IndexFunc(stages, func(s placedStage) bool { return sqlname.Equal(s.GetName(), name) })
 }
 
 func hasTable(spec *pb.JobSpec, name string) bool {
 	for table := range spec.GetTables() {
-		if strings.EqualFold(table, name) {
+		if sqlname.Equal(table, name) {
 			return true
 		}
 	}

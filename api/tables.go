@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // HasInput reports whether a job's source names any records. Without an input, the largest table
@@ -42,7 +43,7 @@ func FirstTables(spec *pb.JobSpec, tables []*pb.Table) []*pb.Table {
 
 // IsInputName reports whether a name in a query means the stage's input.
 func IsInputName(name string) bool {
-	return strings.EqualFold(name, SourceName) || strings.EqualFold(name, "batch")
+	return sqlname.Equal(name, SourceName) || sqlname.Equal(name, "batch")
 }
 
 // Tables returns a job's named tables, and then the files that its queries name. Each has only its
@@ -60,12 +61,12 @@ func Tables(spec *pb.JobSpec) (tables []*pb.Table) {
 	}
 	named, files := map[string]bool{}, map[string]bool{}
 	for _, name := range slices.Sorted(maps.Keys(spec.GetTables())) {
-		named[strings.ToLower(name)] = true
+		named[sqlname.Fold(name)] = true
 		add(name, "", spec.GetTables()[name], pb.Format_FORMAT_UNSPECIFIED)
 	}
 	for _, query := range Queries(spec) {
 		for _, ref := range TableRefs(*query) {
-			if ref.Path != "" && !named[strings.ToLower(ref.Name)] && !files[ref.Name] && len(tables) <= MaxTables {
+			if ref.Path != "" && !named[sqlname.Fold(ref.Name)] && !files[ref.Name] && len(tables) <= MaxTables {
 				files[ref.Name] = true
 				add(ref.Name, spec.GetSource().GetFolder(), ref.Path, ref.Format)
 			}
@@ -77,7 +78,7 @@ func Tables(spec *pb.JobSpec) (tables []*pb.Table) {
 // TablesIn returns the tables that references name, in the order of the tables.
 func TablesIn(refs []TableRef, tables []*pb.Table) []*pb.Table {
 	return slices.DeleteFunc(slices.Clone(tables), func(t *pb.Table) bool {
-		return !slices.ContainsFunc(refs, func(r TableRef) bool { return strings.EqualFold(r.Name, t.GetName()) })
+		return !slices.ContainsFunc(refs, func(r TableRef) bool { return sqlname.Equal(r.Name, t.GetName()) })
 	})
 }
 
@@ -120,7 +121,7 @@ func (c *checker) tables(spec *pb.JobSpec) {
 			c.text(at, path, bound{1, MaxPathBytes, 0})
 		}
 		c.url(at, path, downloadHint)
-		if i := slices.IndexFunc(names, func(other string) bool { return strings.EqualFold(other, name) }); i >= 0 {
+		if i := slices.IndexFunc(names, func(other string) bool { return sqlname.Equal(other, name) }); i >= 0 {
 			c.add(at, "differs from "+quoted(names[i])+" only in case", "give one of them another name with --table")
 		}
 		names = append(names, name)

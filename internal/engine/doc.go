@@ -20,6 +20,7 @@
 //   - Where does a record end, and where may a file be cut? End in reader/dialect.go, Start in
 //     reader/start.go.
 //   - Does a value fit its type? appendValue in reader/column.go.
+//   - Are two names equal? Equal in internal/sqlname/sqlname.go.
 //   - May a query's tables be divided in this way? Check in planner/bound/check.go.
 //   - Which way is taken, and which subqueries run first? ways in planner/derive/choose.go,
 //     storeSubqueries in planner/derive/subqueries.go.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/binary"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -12,6 +11,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
 	"github.com/apache/arrow-go/v18/arrow/compute"
 	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // Cast converts values to another type, as DuckDB would. The caller releases the result.
@@ -101,7 +102,7 @@ func mapRows[T any](col arrow.Array, to arrow.DataType, value func(row int) T) a
 	return b.NewArray()
 }
 
-func sameName(a, b arrow.Field) bool { return strings.EqualFold(a.Name, b.Name) }
+func sameName(a, b arrow.Field) bool { return sqlname.Equal(a.Name, b.Name) }
 
 // castFixed converts lists of a fixed size to ordinary lists. A NULL list keeps no elements.
 func castFixed(ctx context.Context, c *array.FixedSizeList, to *arrow.ListType) (arrow.Array, error) {

@@ -3,7 +3,6 @@ package format
 import (
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -11,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // NamesOf returns the names of columns.
@@ -39,7 +39,7 @@ func FieldIndex(schema *arrow.Schema, name string) int {
 	if exact := schema.FieldIndices(name); len(exact) > 0 {
 		return exact[0]
 	}
-	return slices.IndexFunc(schema.Fields(), func(f arrow.Field) bool { return strings.EqualFold(f.Name, name) })
+	return slices.IndexFunc(schema.Fields(), func(f arrow.Field) bool { return sqlname.Equal(f.Name, name) })
 }
 
 // SchemaOf returns the schema in which DuckDB exports columns.

@@ -7,6 +7,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/extensions"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // nested makes the appender of a column that contains other columns; nil for other types.
@@ -55,7 +57,7 @@ func isText(t arrow.DataType) bool {
 
 func needsQuote(v []byte) bool {
 	return len(v) == 0 || len(bytes.Trim(v, " \t\n\v\f\r")) < len(v) ||
-		bytes.ContainsAny(v, `"'(),:=[]{}`) || strings.EqualFold(string(v), "NULL")
+		bytes.ContainsAny(v, `"'(),:=[]{}`) || sqlname.Equal(string(v), "NULL")
 }
 
 var itemEscapes = strings.NewReplacer(`'`, `\'`, `\`, `\\`)

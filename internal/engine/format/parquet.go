@@ -19,7 +19,7 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 	"github.com/klauspost/compress/s2"
 
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // A row group ends when it has rowGroupRows rows or rowGroupBytes of uncompressed data.
@@ -269,7 +269,7 @@ func ParquetFloats(in parquet.ReaderAtSeeker) (names []string) {
 	for k := range schema.NumColumns() {
 		c := schema.Column(k)
 		if t := c.PhysicalType(); len(c.ColumnPath()) == 1 && (t == parquet.Types.Float || t == parquet.Types.Double) {
-			names = append(names, reader.Lower(c.Name()))
+			names = append(names, sqlname.Fold(c.Name()))
 		}
 	}
 	return names

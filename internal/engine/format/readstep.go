@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // NewReadStep makes the step that converts the source's text, or a program's output, to records.
@@ -85,7 +86,7 @@ func (r Request) copyOutput(ctx context.Context, in processor.Input, part proces
 // sortedKeys returns names in lower case, and sorted.
 func sortedKeys(names []string) (keys []string) {
 	for _, name := range names {
-		keys = append(keys, reader.Lower(name))
+		keys = append(keys, sqlname.Fold(name))
 	}
 	slices.Sort(keys)
 	return keys

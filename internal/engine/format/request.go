@@ -16,6 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // Request says which columns of a text are wanted, and how they are read.
@@ -68,7 +69,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 			if found.GetWhole() || dialect.Format == reader.Lines {
 				c.Source = reader.Record
 			}
-		} else if strings.EqualFold(c.Name, "offset") && !slices.ContainsFunc(in.Parts, inFolder(c.Name)) {
+		} else if sqlname.Equal(c.Name, "offset") && !slices.ContainsFunc(in.Parts, inFolder(c.Name)) {
 			c.Source, c.Type = reader.Offset, "BIGINT"
 		}
 		o.Columns = append(o.Columns, c)
@@ -95,7 +96,7 @@ func keyOf(c *pb.Column) string {
 // Find returns the column of a name, in any case of ASCII's letters; nil if there is none.
 func Find(columns []*pb.Column, name string) *pb.Column {
 	for _, c := range columns {
-		if len(c.GetName()) == len(name) && (c.GetName() == name || reader.Lower(c.GetName()) == reader.Lower(name)) {
+		if sqlname.Equal(c.GetName(), name) {
 			return c
 		}
 	}
@@ -120,11 +121,11 @@ func (r Request) file(part processor.Part) *reader.File {
 // PlaceValue returns a part's value of the column filename, or of a column that a folder is
 // named after: AT for country in /data/country=AT/x.csv. It returns false for NULL.
 func PlaceValue(part processor.Part, column string) (string, bool) {
-	if strings.EqualFold(column, "filename") {
+	if sqlname.Equal(column, "filename") {
 		return part.Given, true
 	}
 	for folder := range strings.SplitSeq(part.Name, "/") {
-		if name, value, found := strings.Cut(folder, "="); found && strings.EqualFold(name, column) {
+		if name, value, found := strings.Cut(folder, "="); found && sqlname.Equal(name, column) {
 			null := IsNullFolder(value)
 			if text, err := url.PathUnescape(value); err == nil {
 				value = text
@@ -139,7 +140,7 @@ func PlaceValue(part processor.Part, column string) (string, bool) {
 const NullFolder = "__HIVE_DEFAULT_PARTITION__"
 
 // IsNullFolder reports whether the value in a folder's name, still escaped, stands for NULL.
-func IsNullFolder(value string) bool { return value == NullFolder || strings.EqualFold(value, "NULL") }
+func IsNullFolder(value string) bool { return value == NullFolder || sqlname.Equal(value, "NULL") }
 
 func inFolder(column string) func(processor.Part) bool {
 	return func(part processor.Part) bool { return strings.Contains(part.Name, "/"+column+"=") }

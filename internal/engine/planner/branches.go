@@ -4,12 +4,12 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // A stage passes its output straight to the next one if nothing else reads it. Otherwise the output
@@ -136,7 +136,7 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 			text = b.flow.format
 		}
 	default:
-		read := &pb.Read{Stages: slices.Clone(b.stored[strings.ToLower(in.storedName())].stages), Mode: pb.ReadMode_READ_MODE_FORWARD}
+		read := &pb.Read{Stages: slices.Clone(b.stored[sqlname.Fold(in.storedName())].stages), Mode: pb.ReadMode_READ_MODE_FORWARD}
 		b.begin(b.partitioned(read), records(in.columns))
 		if in.lone && (in.bytes < b.large() || b.deps.FleetSlots == 0 && b.large() > 0) { // no exchange would help
 			b.collect("")

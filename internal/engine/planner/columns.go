@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // typeColumns finds the source's columns and their types, once. Text needs no DuckDB for that.
@@ -148,9 +149,9 @@ func (p *planner) retype(ctx context.Context) error {
 		return processor.Fatal("source.types is for CSV and JSON, and the input is %s", api.ShortName(f))
 	}
 	for _, c := range declared {
-		i := slices.IndexFunc(p.plan.Columns, func(known *pb.Column) bool { return strings.EqualFold(known.GetName(), c.GetName()) })
+		i := slices.IndexFunc(p.plan.Columns, func(known *pb.Column) bool { return sqlname.Equal(known.GetName(), c.GetName()) })
 		folder := func(f *pb.Fragment) bool {
-			return strings.Contains(strings.ToLower("/"+f.GetPath()), strings.ToLower("/"+c.GetName()+"="))
+			return strings.Contains(sqlname.Fold("/"+f.GetPath()), sqlname.Fold("/"+c.GetName()+"="))
 		}
 		switch {
 		case p.inFolders() && slices.ContainsFunc(p.plan.GetFragments(), folder):

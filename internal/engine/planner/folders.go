@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // inFolders reports whether folder names give columns, which only a query adds.
@@ -64,7 +65,7 @@ func (p *planner) addFolders() {
 	}
 	p.folders = folderColumns(p.plan.GetFragments())
 	for _, folder := range p.folders {
-		at := slices.IndexFunc(p.columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), folder.GetName()) })
+		at := slices.IndexFunc(p.columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), folder.GetName()) })
 		if at < 0 {
 			p.columns = append(p.columns, folder)
 			continue

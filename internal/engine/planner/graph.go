@@ -4,11 +4,11 @@ import (
 	"cmp"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // node is the source, a table or a stage in the graph of a job file.
@@ -50,10 +50,10 @@ type graph struct {
 func newGraph(spec *pb.JobSpec, tables []*pb.Table) (*graph, error) {
 	g := &graph{source: &node{name: api.SourceName}, known: map[string]*node{}, stream: spec.GetFollow() != nil}
 	for _, t := range tables {
-		g.known[strings.ToLower(t.GetName())] = &node{name: t.GetName(), table: t}
+		g.known[sqlname.Fold(t.GetName())] = &node{name: t.GetName(), table: t}
 	}
 	for _, s := range api.Stages(spec) {
-		g.names = append(g.names, strings.ToLower(s.GetName()))
+		g.names = append(g.names, sqlname.Fold(s.GetName()))
 	}
 	var err error
 	if g.stages, err = g.addAll(spec.GetStages(), g.source, ""); err != nil {
@@ -83,7 +83,7 @@ func (g *graph) add(s *pb.Stage, name string, previous *node) (n *node, err erro
 		return nil, err
 	}
 	if s.GetName() != "" && !g.stream {
-		g.known[strings.ToLower(name)] = n
+		g.known[sqlname.Fold(name)] = n
 	}
 	if s.GetRepeat() == nil {
 		return n, nil
@@ -107,7 +107,7 @@ func (g *graph) connect(n, previous *node) error {
 	if err != nil {
 		return err
 	}
-	input, reads := previous, strings.ToLower(n.stage.GetReads())
+	input, reads := previous, sqlname.Fold(n.stage.GetReads())
 	if reads == api.SourceName {
 		input = g.source
 	} else if known := g.known[reads]; known != nil && !g.stream {
@@ -134,7 +134,7 @@ func (g *graph) connect(n, previous *node) error {
 // Deriving the query reports unknown names.
 func (g *graph) namedBy(n *node) (named []*node, readsInput bool, err error) {
 	for _, ref := range api.TableRefs(n.stage.GetSql()) {
-		name := strings.ToLower(ref.Name)
+		name := sqlname.Fold(ref.Name)
 		switch known := g.known[name]; {
 		case api.IsInputName(name):
 			readsInput = true

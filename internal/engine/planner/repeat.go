@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // addRepeat keeps the flow as the first state, and adds the first round. Its RepeatStep adds the others
@@ -23,7 +24,7 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 	if err := b.keep(ctx, result); err != nil {
 		return err
 	}
-	if first, next := declaration(n.columns), declaration(result.columns); !strings.EqualFold(first, next) {
+	if first, next := declaration(n.columns), declaration(result.columns); !sqlname.Equal(first, next) {
 		return processor.Fatal("stage %s: the state begins as (%s), but a round returns (%s): give both the same columns in the same order, "+
 			"and CAST them to the same types", n.name, first, next)
 	}
@@ -41,7 +42,7 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 	b.holdForNextRound(step)
 	b.end()
 	b.last, n.output = n, result.output
-	b.stored[strings.ToLower(n.storedName())] = stored{[]uint32{step.GetAfter()}, n.bytes}
+	b.stored[sqlname.Fold(n.storedName())] = stored{[]uint32{step.GetAfter()}, n.bytes}
 	return nil
 }
 

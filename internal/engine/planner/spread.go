@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -12,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 const (
@@ -48,7 +48,7 @@ func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
 	for _, t := range api.TablesIn(api.TableRefs(d.Whole), b.tables) {
 		fragments := t.GetFiles().GetFragments()
 		list = append(list, &derive.Relation{
-			Name: t.GetName(), Columns: t.GetColumns(), Bytes: estimate(fragments) + b.stored[strings.ToLower(t.GetName())].bytes,
+			Name: t.GetName(), Columns: t.GetColumns(), Bytes: estimate(fragments) + b.stored[sqlname.Fold(t.GetName())].bytes,
 			Columnar: t.GetFiles().GetFormat() == pb.Format_FORMAT_PARQUET, Whole: len(fragments) <= api.MaxInlineFiles, Earlier: t.GetOfStages(),
 		})
 	}
@@ -193,7 +193,7 @@ func (s *spreading) collectInput() {
 
 // read returns the Read of a table that stages have made.
 func (s *spreading) read(r derive.Read) *pb.Read {
-	read := &pb.Read{Stages: slices.Clone(s.stored[strings.ToLower(r.Name)].stages), Mode: r.Mode, Key: r.Key}
+	read := &pb.Read{Stages: slices.Clone(s.stored[sqlname.Fold(r.Name)].stages), Mode: r.Mode, Key: r.Key}
 	if len(r.Stages) > 0 {
 		read.Stages = nil
 	}

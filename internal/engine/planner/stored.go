@@ -3,9 +3,9 @@ package planner
 import (
 	"context"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // stored is a table whose records are the outputs of earlier stages.
@@ -24,15 +24,15 @@ func (b *builder) store(ctx context.Context, name string, columns []*pb.Column, 
 	}
 	t := &pb.Table{Name: name, Columns: columns, OfStages: true}
 	b.tables = append(b.tables, t)
-	b.stored[strings.ToLower(name)] = s
+	b.stored[sqlname.Fold(name)] = s
 	return b.queries.Know(ctx, t)
 }
 
 // broadcast lets every batch of the current stage read all of a stored table, unless the stage has
 // its own Read of that name.
 func (b *builder) broadcast(name string) {
-	stage, s := b.open(), b.stored[strings.ToLower(name)]
-	if slices.ContainsFunc(stage.GetReads(), func(r *pb.Read) bool { return strings.EqualFold(r.GetTable(), name) }) {
+	stage, s := b.open(), b.stored[sqlname.Fold(name)]
+	if slices.ContainsFunc(stage.GetReads(), func(r *pb.Read) bool { return sqlname.Equal(r.GetTable(), name) }) {
 		return
 	}
 	if len(stage.GetReads()) == 0 && stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT { // the first Read is the input

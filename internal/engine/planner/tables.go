@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // tableSampleBytes is the size of a table's sample. It covers most tables, because a table that is
@@ -62,7 +63,7 @@ func renameTables(query, asInput string) string {
 	done := 0
 	for _, ref := range api.TableRefs(query) {
 		name := duckdb.QuoteName(ref.Name)
-		if asInput != "" && strings.EqualFold(ref.Name, asInput) {
+		if asInput != "" && sqlname.Equal(ref.Name, asInput) {
 			name = "input"
 		} else if ref.Path == "" {
 			continue

@@ -12,6 +12,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
 	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // kind selects how a column parses and stores its values.
@@ -225,7 +227,7 @@ func parseBoolean(text []byte, guessed bool) (value, ok bool) {
 		words = words[:6]
 	}
 	for i, word := range words {
-		if len(word) == len(text) && strings.EqualFold(word, asString(text)) {
+		if sqlname.Equal(word, asString(text)) {
 			return i%2 == 1, true
 		}
 	}

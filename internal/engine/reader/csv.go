@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"math"
 	"slices"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // ErrComment is the error for a comment line that CheckComments refuses.
@@ -101,10 +103,10 @@ func (d *Decoder) matchFields() {
 	s.fields, s.places = fields, make([]int, len(d.builders))
 	numbers := make(map[string]int, len(fields)) // from 1
 	for i, name := range fields {
-		numbers[Lower(name)] = i + 1
+		numbers[sqlname.Fold(name)] = i + 1
 	}
 	for i, c := range d.options.Columns {
-		s.places[i] = numbers[Lower(c.Key)] - 1
+		s.places[i] = numbers[sqlname.Fold(c.Key)] - 1
 	}
 }
 

@@ -7,6 +7,8 @@ import (
 	"strconv"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // mostCells limits the values of one sample that are looked at. Only a wide table with short
@@ -52,23 +54,12 @@ func (t *Table) Names(s Sample) (names []string, ok bool) {
 func Distinct(names []string) []string {
 	used := make(map[string]int, len(names))
 	for i, name := range names {
-		for key := Lower(name); used[Lower(names[i])] > 0; used[key]++ {
+		for key := sqlname.Fold(name); used[sqlname.Fold(names[i])] > 0; used[key]++ {
 			names[i] = name + "_" + strconv.Itoa(used[key])
 		}
-		used[Lower(names[i])]++
+		used[sqlname.Fold(names[i])]++
 	}
 	return names
-}
-
-// Lower returns a name in lower case. Like DuckDB, it knows only the letters of ASCII.
-func Lower(name string) string {
-	lower := []byte(name)
-	for i, c := range lower {
-		if 'A' <= c && c <= 'Z' {
-			lower[i] += 'a' - 'A'
-		}
-	}
-	return string(lower)
 }
 
 // Add takes the values of a file into account. Names are the result of Names for that file. Bad
@@ -76,10 +67,10 @@ func Lower(name string) string {
 func (t *Table) Add(s Sample, names []string) {
 	places := make([]int, len(names))
 	for i, name := range names {
-		place, known := t.places[Lower(name)]
+		place, known := t.places[sqlname.Fold(name)]
 		if !known {
 			place = len(t.names)
-			t.places[Lower(name)] = place
+			t.places[sqlname.Fold(name)] = place
 			t.names, t.guesses = append(t.names, name), append(t.guesses, guess{rules: t.leader.rules()})
 		}
 		places[i] = place

@@ -8,6 +8,8 @@ import (
 	"math"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // DetectJSON finds the columns of JSON from the starts of files. The columns are the fields of
@@ -125,7 +127,7 @@ func (s *jsonShape) columns() []Column {
 	}
 	taken := map[string]*shapeField{} // each name belongs to the first field that has it as its key
 	for _, f := range s.fields {
-		if name := Lower(f.key); taken[name] == nil && isName(f.key) {
+		if name := sqlname.Fold(f.key); taken[name] == nil && isName(f.key) {
 			taken[name] = f
 		}
 	}
@@ -136,11 +138,11 @@ func (s *jsonShape) columns() []Column {
 			base = fmt.Sprint("C", i)
 		}
 		name := base
-		for key := Lower(base); cmp.Or(taken[Lower(name)], f) != f; {
+		for key := sqlname.Fold(base); cmp.Or(taken[sqlname.Fold(name)], f) != f; {
 			suffixes[key]++
 			name = fmt.Sprint(base, "_", suffixes[key])
 		}
-		taken[Lower(name)], columns[i] = f, f.column(Column{Name: name, Key: f.key})
+		taken[sqlname.Fold(name)], columns[i] = f, f.column(Column{Name: name, Key: f.key})
 	}
 	return columns
 }

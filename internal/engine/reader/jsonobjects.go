@@ -4,8 +4,9 @@ import (
 	"encoding/binary"
 	"fmt"
 	"slices"
-	"strings"
 	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // UnknownField is the error for a JSON field that has no place in closed columns.
@@ -188,7 +189,7 @@ func (o *jsonObject) match(written []byte) (*jsonStep, error) {
 		return &jsonStep{node: n}, nil
 	}
 	for _, n := range o.nodes {
-		if !n.column.Guessed && strings.EqualFold(n.key, asString(key)) {
+		if !n.column.Guessed && sqlname.Equal(n.key, asString(key)) {
 			return &jsonStep{node: n, inexact: true}, nil
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"math"
 	"math/bits"
 	"strings"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // jsonKinds is a set of kinds of JSON values. Null is none.
@@ -246,7 +248,7 @@ func (s *jsonShape) hasNames() bool {
 	names := map[string]bool{}
 	for _, f := range s.fields {
 		if isName(f.key) {
-			names[Lower(f.key)] = true
+			names[sqlname.Fold(f.key)] = true
 		}
 	}
 	return len(names) == len(s.fields)

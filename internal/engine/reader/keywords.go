@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 var plainName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
@@ -12,7 +14,7 @@ var plainName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 // fieldName returns the name of a STRUCT's field as DuckDB prints it. Types are compared as
 // text, so needless quotes would make a difference.
 func fieldName(name string) string {
-	if _, keyword := slices.BinarySearch(keywords(), strings.ToLower(name)); !keyword && plainName.MatchString(name) {
+	if _, keyword := slices.BinarySearch(keywords(), sqlname.Fold(name)); !keyword && plainName.MatchString(name) {
 		return name
 	}
 	return `"` + strings.ReplaceAll(name, `"`, `""`) + `"`

@@ -6,10 +6,11 @@ import (
 	"math"
 	"math/bits"
 	"strconv"
-	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/decimal128"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // maxShortDigits is how many digits always fit an int64.
@@ -176,7 +177,7 @@ func (b *builder) appendFloat(text []byte) bool {
 // isSpecialFloat reports whether text is infinity or "not a number".
 func isSpecialFloat(text []byte) bool {
 	word := asString(bytes.TrimLeft(text, "+-"))
-	return strings.EqualFold(word, "inf") || strings.EqualFold(word, "infinity") || strings.EqualFold(asString(text), "nan")
+	return sqlname.Equal(word, "inf") || sqlname.Equal(word, "infinity") || sqlname.Equal(asString(text), "nan")
 }
 
 // numeral is a decimal number as it is written: whole.fraction times 10^exponent.

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // InUTC is the TimeFormat for ISO 8601 in which a guessed TIMESTAMP column accepts offsets too,
@@ -218,7 +220,7 @@ func (p *timeText) expect(c byte) { p.failed = !p.skip(c) || p.failed }
 
 // skipWord skips a word in any case.
 func (p *timeText) skipWord(word string) bool {
-	if len(p.rest) < len(word) || !strings.EqualFold(asString(p.rest[:len(word)]), word) {
+	if len(p.rest) < len(word) || !sqlname.Equal(asString(p.rest[:len(word)]), word) {
 		return false
 	}
 	p.rest = p.rest[len(word):]

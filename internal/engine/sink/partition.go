@@ -14,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // maxPartitions is the most files that partitioned output may have.
@@ -23,7 +24,7 @@ const maxPartitions = 100_000
 // column must remain for the files.
 func PartitionColumns(columns, partitionBy []string) (indexes []int, err error) {
 	for _, name := range partitionBy {
-		at := slices.IndexFunc(columns, func(column string) bool { return strings.EqualFold(column, name) })
+		at := slices.IndexFunc(columns, func(column string) bool { return sqlname.Equal(column, name) })
 		if at < 0 {
 			return nil, processor.Fatal("the result has no column %q for the job's sink.files.partition_by; its columns are %.500s", name, strings.Join(columns, ", "))
 		}
@@ -176,7 +177,7 @@ func (f *Folder) isPartition(folder string) bool {
 	return slices.EqualFunc(strings.Split(folder, "/"), f.partitionBy, func(name, wanted string) bool {
 		column, escaped, _ := strings.Cut(name, "=")
 		value, err := url.PathUnescape(escaped)
-		return err == nil && strings.EqualFold(column, wanted) && name == string(appendFolder(nil, column, []byte(value), escaped == format.NullFolder))
+		return err == nil && sqlname.Equal(column, wanted) && name == string(appendFolder(nil, column, []byte(value), escaped == format.NullFolder))
 	})
 }
 

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/parquet"
@@ -15,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // Shape is the columns that some Parquet or Arrow files have in common.
@@ -106,7 +106,7 @@ func difference(a, b *Shape) string {
 
 // columnAt returns the index of a column's name, in any case; -1 if there is none.
 func columnAt(columns []*pb.Column, name string) int {
-	return slices.IndexFunc(columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), name) })
+	return slices.IndexFunc(columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), name) })
 }
 
 // shape returns the one Shape of all files whose schemas have the same key.
@@ -141,10 +141,10 @@ func isPlain(s *schema.Schema) bool {
 	seen := map[string]bool{"": true}
 	for i := range s.Root().NumFields() {
 		field, plain := s.Root().Field(i).(*schema.PrimitiveNode)
-		if !plain || field.RepetitionType() == parquet.Repetitions.Repeated || seen[strings.ToLower(field.Name())] {
+		if !plain || field.RepetitionType() == parquet.Repetitions.Repeated || seen[sqlname.Fold(field.Name())] {
 			return false
 		}
-		seen[strings.ToLower(field.Name())] = true
+		seen[sqlname.Fold(field.Name())] = true
 		switch t := field.LogicalType().(type) {
 		case schema.StringLogicalType, schema.DateLogicalType, schema.IntLogicalType:
 		case schema.DecimalLogicalType:

@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // Fault is what is wrong with a job's answer. What makes two faults alike is the
@@ -162,7 +163,7 @@ func (o *oracle) apply(s Step) error {
 	}
 	seen := map[string]bool{}
 	for _, c := range columns {
-		if lower := strings.ToLower(c.name); seen[lower] || strings.HasSuffix(lower, "_1") {
+		if lower := sqlname.Fold(c.name); seen[lower] || strings.HasSuffix(lower, "_1") {
 			return errors.New("two columns of one name")
 		} else {
 			seen[lower] = true

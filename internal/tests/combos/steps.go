@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // step is anything that can be done to the table.
@@ -102,7 +103,7 @@ func (t table) function(r *rand.Rand) (Step, bool) {
 	}
 	var list []string
 	for _, want := range recordTypes {
-		at := slices.IndexFunc(t.columns, func(c column) bool { return strings.EqualFold(c.name, want.name) })
+		at := slices.IndexFunc(t.columns, func(c column) bool { return sqlname.Equal(c.name, want.name) })
 		switch {
 		case at < 0:
 			list = append(list, fmt.Sprintf("NULL::%s AS %s", want.typ, want.name))

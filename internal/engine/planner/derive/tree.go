@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // node is an object in DuckDB's parse tree, as json_serialize_sql writes it. Numbers stay
@@ -243,9 +243,9 @@ func names(ref node) []string { return elements[string](ref, "column_names") }
 
 // fold returns a name in lower case as DuckDB compares it: only ASCII letters change. With any other
 // rule, a name could pass for a table here, and for a file in DuckDB.
-var fold = reader.Lower
+var fold = sqlname.Fold
 
-func sameName(a, b string) bool { return fold(a) == fold(b) }
+var sameName = sqlname.Equal
 
 // lower returns a name in lower case.
 func lower(n node, key string) string { return fold(text(n, key)) }

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // column is a field of a struct, or a plain value, as a column of records.
@@ -52,10 +53,10 @@ func columnsOf(t reflect.Type) ([]column, error) {
 			}
 			c.offset, outer = c.offset+outer.Field(i).Offset, outer.Field(i).Type
 		}
-		if seen[strings.ToLower(name)] {
+		if seen[sqlname.Fold(name)] {
 			return nil, fmt.Errorf("%v has two fields for the column %s", t, name)
 		}
-		columns, seen[strings.ToLower(name)] = append(columns, c), true
+		columns, seen[sqlname.Fold(name)] = append(columns, c), true
 	}
 	if len(columns) == 0 {
 		return nil, fmt.Errorf("%v has no exported field", t)

@@ -8,10 +8,10 @@ package function
 import (
 	"context"
 	"errors"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // Key is what values can be emitted under.
@@ -36,7 +36,7 @@ type Info struct {
 // fields that take text as it is written, such as codes with zeros in front.
 func (i Info) Wants(c *pb.Column) string {
 	for _, field := range i.Record {
-		if strings.EqualFold(field.GetName(), c.GetName()) && field.GetType() == "VARCHAR" {
+		if sqlname.Equal(field.GetName(), c.GetName()) && field.GetType() == "VARCHAR" {
 			return "VARCHAR"
 		}
 	}

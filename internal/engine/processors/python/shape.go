@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 const (
@@ -158,7 +159,7 @@ func (s *shape) structName() string {
 	var fields []string
 	names := map[string]bool{"": true}
 	for _, f := range s.Fields {
-		names[strings.ToLower(f.Name)] = true
+		names[sqlname.Fold(f.Name)] = true
 		fields = append(fields, `"`+strings.ReplaceAll(f.Name, `"`, `""`)+`" `+f.typeName())
 	}
 	if len(fields) == 0 || len(names) != len(fields)+1 {

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
@@ -114,7 +114,7 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 func unrounded(name string, floats [][]string) string {
 	column, isFloat := duckdb.QuoteName(name), make([]string, len(floats))
 	for i, names := range floats {
-		isFloat[i] = strconv.FormatBool(slices.Contains(names, reader.Lower(name)))
+		isFloat[i] = strconv.FormatBool(slices.Contains(names, sqlname.Fold(name)))
 	}
 	message := "the column " + column + " has integers in some files and floats in others, and DOUBLE may round its numbers from 2^53: " +
 		"query these files in separate jobs, or rewrite them with one type"

@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // Planner is an unlocked DuckDB instance for planning, for one goroutine at a time. Its own methods
@@ -42,12 +43,12 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 	for i, columns := range tables {
 		selects[i] = duckdb.SelectNulls(columns)
 		for _, c := range columns {
-			valued[strings.ToLower(c.GetName())] = valued[strings.ToLower(c.GetName())] || c.GetType() != NoType
+			valued[sqlname.Fold(c.GetName())] = valued[sqlname.Fold(c.GetName())] || c.GetType() != NoType
 		}
 	}
 	columns, err := p.Describe(ctx, strings.Join(selects, " UNION ALL BY NAME "))
 	for _, c := range columns {
-		if !valued[strings.ToLower(c.GetName())] {
+		if !valued[sqlname.Fold(c.GetName())] {
 			c.Type = "VARCHAR"
 		}
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // parts streams and counts the Arrow records of all parts. The batches are processor.Placed.
@@ -59,7 +60,7 @@ func checkNames(first *arrow.Schema, batch arrow.RecordBatch) error {
 
 // sameNames compares the names of two fields and of the STRUCT fields in them, in any case.
 func sameNames(a, b arrow.Field) bool {
-	return strings.EqualFold(a.Name, b.Name) && slices.EqualFunc(structFields(a.Type), structFields(b.Type), sameNames)
+	return sqlname.Equal(a.Name, b.Name) && slices.EqualFunc(structFields(a.Type), structFields(b.Type), sameNames)
 }
 
 // structFields returns the fields of the outermost STRUCTs in a type.

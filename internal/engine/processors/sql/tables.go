@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // tableHeadBytes is how much of a stream's CSV table is searched for its header.
@@ -145,7 +146,7 @@ func (r *run) withTables(ctx context.Context, i *instance, tables []*table, use 
 
 // defineView makes a table a view of its files or outputs.
 func (r *run) defineView(ctx context.Context, i *instance, t *table) error {
-	if err := i.unload(ctx, reader.Lower(t.GetName())); err != nil {
+	if err := i.unload(ctx, sqlname.Fold(t.GetName())); err != nil {
 		return err
 	}
 	i.db.Forget()
@@ -155,7 +156,7 @@ func (r *run) defineView(ctx context.Context, i *instance, t *table) error {
 // load reads a table that the instance lacks, or that has changed. If a stream's changed table can't be read,
 // the instance keeps the old one.
 func (r *run) load(ctx context.Context, i *instance, t *table) error {
-	name, now := reader.Lower(t.GetName()), loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q}
+	name, now := sqlname.Fold(t.GetName()), loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q}
 	before, loaded := i.tables[name]
 	keep := loaded && t.GetReloads()
 	switch {
@@ -264,7 +265,7 @@ func readHeader(ctx context.Context, t *pb.Table, in processor.Input, file *proc
 	start, err := io.ReadAll(io.LimitReader(text, tableHeadBytes))
 	file.Fields, _ = (&reader.Table{Dialect: *dialect}).Names(reader.Sample{Text: start, Whole: true})
 	for _, c := range t.GetColumns() {
-		same := func(name string) bool { return reader.Lower(name) == reader.Lower(c.GetName()) }
+		same := func(name string) bool { return sqlname.Equal(name, c.GetName()) }
 		if err == nil && format.Find(in.Columns, c.GetName()) != nil && !t.GetSource().GetUnionByName() && !slices.ContainsFunc(file.Fields, same) {
 			err = fmt.Errorf("the header of %s no longer has the column %q", file.Name, c.GetName())
 		}

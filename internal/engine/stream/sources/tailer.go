@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // tailer reads files as they grow.
@@ -324,7 +325,7 @@ func (t *tail) names(of *pb.Source) error {
 	for i, name := range names {
 		names[i] = strings.TrimSpace(name)
 	}
-	if len(header) > 0 && !slices.Contains(names, "") && !slices.EqualFunc(names, t.text.Columns, strings.EqualFold) {
+	if len(header) > 0 && !slices.Contains(names, "") && !slices.EqualFunc(names, t.text.Columns, sqlname.Equal) {
 		t.columns = names
 	}
 	return nil

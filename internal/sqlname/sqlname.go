@@ -1,0 +1,32 @@
+// Package sqlname decides whether two names of columns, fields or tables are equal. Like DuckDB, it
+// ignores the case of ASCII letters only: id and ID are one name, and ö and Ö are two.
+package sqlname
+
+// Equal reports whether two names are the same name.
+func Equal(a, b string) bool {
+	if len(a) != len(b) {
+		return false
+	}
+	for i := range len(a) {
+		if lower(a[i]) != lower(b[i]) {
+			return false
+		}
+	}
+	return true
+}
+
+// Fold returns the spelling that all equal names share, as a key for maps.
+func Fold(name string) string {
+	folded := []byte(name)
+	for i, c := range folded {
+		folded[i] = lower(c)
+	}
+	return string(folded)
+}
+
+func lower(c byte) byte {
+	if 'A' <= c && c <= 'Z' {
+		return c + 'a' - 'A'
+	}
+	return c
+}

@@ -48,6 +48,10 @@ func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 // SkipNotePrefix starts a note about lines that were skipped because they are not records.
 const SkipNotePrefix = "skipped "
 
+// GuessNotePrefix starts a note about a doubtful guess at the input. The note ends with the flag
+// that settles it, in parentheses.
+const GuessNotePrefix = "guessed "
+
 // UniteNotePrefix starts the note about Parquet or Arrow files whose columns differ.
 const UniteNotePrefix = "united files that differ by column name: "
 

@@ -641,7 +641,9 @@ type Source struct {
 	// Overrides detected CSV and JSON types: `price DOUBLE, seen TIMESTAMP`.
 	Types string `protobuf:"bytes,14,opt,name=types,proto3" json:"types,omitempty"`
 	// A regular expression that matches the first line of each record, such as `^>`. It implies the format lines.
-	RecordStart   string `protobuf:"bytes,15,opt,name=record_start,json=recordStart,proto3" json:"record_start,omitempty"`
+	RecordStart string `protobuf:"bytes,15,opt,name=record_start,json=recordStart,proto3" json:"record_start,omitempty"`
+	// Read all CSV and JSON columns as text, except those in `types`.
+	AllText       bool `protobuf:"varint,20,opt,name=all_text,json=allText,proto3" json:"all_text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -779,6 +781,13 @@ func (x *Source) GetRecordStart() string {
 		return x.RecordStart
 	}
 	return ""
+}
+
+func (x *Source) GetAllText() bool {
+	if x != nil {
+		return x.AllText
+	}
+	return false
 }
 
 // Kafka brokers and topics.
@@ -2055,7 +2064,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05since\x18\x05 \x01(\tR\x05since\x12\x14\n" +
 	"\x05until\x18\x06 \x01(\tR\x05until\x12'\n" +
 	"\x06on_gap\x18\a \x01(\x0e2\x10.millrace.v1.GapR\x05onGap\x12\x1b\n" +
-	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xd3\x04\n" +
+	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xee\x04\n" +
 	"\x06Source\x12\x14\n" +
 	"\x05files\x18\x01 \x03(\tR\x05files\x12\x14\n" +
 	"\x05stdin\x18\x02 \x01(\bR\x05stdin\x12\x18\n" +
@@ -2072,7 +2081,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06folder\x18\f \x01(\tR\x06folder\x12(\n" +
 	"\x05kafka\x18\r \x01(\v2\x12.millrace.v1.KafkaR\x05kafka\x12\x14\n" +
 	"\x05types\x18\x0e \x01(\tR\x05types\x12!\n" +
-	"\frecord_start\x18\x0f \x01(\tR\vrecordStartB\x13\n" +
+	"\frecord_start\x18\x0f \x01(\tR\vrecordStart\x12\x19\n" +
+	"\ball_text\x18\x14 \x01(\bR\aallTextB\x13\n" +
 	"\x11_max_record_bytesB\x14\n" +
 	"\x12_hive_partitioning\"\xa5\x01\n" +
 	"\x05Kafka\x12\x18\n" +

@@ -28,7 +28,7 @@ const otherLimits = "limits.*"
 var runGroups = []flagGroup{
 	{"Process the input", append(jobflags.Processors, "table", "table-option")},
 	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single"}},
-	{"Read the input", []string{"format", "types", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
+	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "store", "key"}},
 	{"Inspect the job", []string{"explain", "stats", "events", "quiet", "name", "help"}},
 	{"Run a program (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},

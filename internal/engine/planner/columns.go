@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -30,7 +31,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 		err = p.uniteShapes(ctx)
 	}
 	if err == nil {
-		err = p.retype(ctx)
+		err = cmp.Or(p.retype(ctx), p.keepText())
 	}
 	switch {
 	case err != nil:
@@ -166,6 +167,22 @@ func (p *planner) retype(ctx context.Context) error {
 		}
 	}
 	return err
+}
+
+// keepText declares the columns that are still guessed as text, if the job has all_text.
+func (p *planner) keepText() error {
+	if !p.spec.GetSource().GetAllText() {
+		return nil
+	}
+	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
+		return processor.Fatal("--all-text is for CSV and JSON, and the input is %s: use COLUMNS(*)::VARCHAR in the query", api.ShortName(f))
+	}
+	for _, c := range p.plan.GetColumns() {
+		if c.GetGuessed() {
+			p.declare(c, "VARCHAR")
+		}
+	}
+	return nil
 }
 
 // declare gives a detected column the job's type. Times keep the format that the sample showed, or

@@ -55,7 +55,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	p.spec = proto.CloneOf(p.spec)
 	p.spec.Source = &pb.Source{
 		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
-		RecordStart: of.GetRecordStart(),
+		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(),
 	}
 	note := p.source.Note
 	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(rename(sentence)) }}

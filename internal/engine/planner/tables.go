@@ -122,7 +122,7 @@ func (p *planner) chooseSource(ctx context.Context, all []*pb.Table) (err error)
 }
 
 // formatFlag matches the flags that messages suggest for reading files.
-var formatFlag = regexp.MustCompile(`--(csv-|format|types|encoding|compression|union-by-name|max-record)`)
+var formatFlag = regexp.MustCompile(`--(csv-|format|types|all-text|encoding|compression|union-by-name|max-record)`)
 
 // ofTable makes an error name its table.
 func ofTable(t *pb.Table, err error) error {
@@ -184,6 +184,7 @@ func (p *planner) useOptions(ctx context.Context, t *pb.Table, own *pb.Source) (
 		src.Csv, src.RecordStart = own.GetCsv(), own.GetRecordStart()
 		if f > pb.Format_FORMAT_JSON {
 			src.Types, src.Encoding, src.Compression = own.GetTypes(), own.GetEncoding(), own.GetCompression()
+			src.AllText = own.GetAllText()
 		}
 	}
 	p.spec.Source = src

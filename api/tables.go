@@ -49,26 +49,26 @@ func IsInputName(name string) bool {
 // Tables returns a job's named tables, and then the files that its queries name. Each has only its
 // name and its source.
 func Tables(spec *pb.JobSpec) (tables []*pb.Table) {
-	add := func(name, folder, path string, format pb.Format) {
+	add := func(name, path string, format pb.Format) {
 		src := &pb.Source{}
 		if !HasInput(spec) {
 			proto.Merge(src, spec.GetSource())
 		}
 		src.Format = cmp.Or(format, src.GetFormat())
 		proto.Merge(src, spec.GetTableOptions()[name])
-		src.Files, src.Folder = []string{path}, folder
+		src.Files, src.Folder = []string{path}, spec.GetSource().GetFolder()
 		tables = append(tables, &pb.Table{Name: name, Source: src})
 	}
 	named, files := map[string]bool{}, map[string]bool{}
 	for _, name := range slices.Sorted(maps.Keys(spec.GetTables())) {
 		named[sqlname.Fold(name)] = true
-		add(name, "", spec.GetTables()[name], pb.Format_FORMAT_UNSPECIFIED)
+		add(name, spec.GetTables()[name], pb.Format_FORMAT_UNSPECIFIED)
 	}
 	for _, query := range Queries(spec) {
 		for _, ref := range TableRefs(*query) {
 			if ref.Path != "" && !named[sqlname.Fold(ref.Name)] && !files[ref.Name] && len(tables) <= MaxTables {
 				files[ref.Name] = true
-				add(ref.Name, spec.GetSource().GetFolder(), ref.Path, ref.Format)
+				add(ref.Name, ref.Path, ref.Format)
 			}
 		}
 	}

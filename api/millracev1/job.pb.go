@@ -631,10 +631,10 @@ type Source struct {
 	UnionByName bool `protobuf:"varint,9,opt,name=union_by_name,json=unionByName,proto3" json:"union_by_name,omitempty"`
 	// The text encoding, such as utf-16 or latin-1. Default: utf-8.
 	Encoding string `protobuf:"bytes,10,opt,name=encoding,proto3" json:"encoding,omitempty"`
-	// Read folder names such as country=AT as columns. Default: detected.
+	// Read folder names such as country=AT as columns. Default: unless the files have such a column.
 	HivePartitioning *bool `protobuf:"varint,11,opt,name=hive_partitioning,json=hivePartitioning,proto3,oneof" json:"hive_partitioning,omitempty"`
-	// The base of relative paths in `files` and in queries. Default: the worker's working directory; `submit`
-	// fills in its own.
+	// The base of relative paths in `files`, in `tables` and in queries. Default: the worker's working directory;
+	// `submit` fills in its own.
 	Folder string `protobuf:"bytes,12,opt,name=folder,proto3" json:"folder,omitempty"`
 	// The topics of a stream. Each message is a record.
 	Kafka *Kafka `protobuf:"bytes,13,opt,name=kafka,proto3" json:"kafka,omitempty"`

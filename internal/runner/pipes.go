@@ -39,16 +39,11 @@ func ReadsStdin(spec *pb.JobSpec) bool {
 // passes for <(…). It maps each pipe's name in the spec to the path at which to open it.
 func pipeInputs(spec *pb.JobSpec) map[string]string {
 	pipes := map[string]string{}
-	add := func(folder, name string) {
-		if info, err := os.Stat(absolute(folder, name)); err == nil && info.Mode()&fs.ModeNamedPipe != 0 {
-			pipes[name] = absolute(folder, name)
+	for _, name := range slices.AppendSeq(slices.Clone(spec.GetSource().GetFiles()), maps.Values(spec.GetTables())) {
+		path := absolute(spec.GetSource().GetFolder(), name)
+		if info, err := os.Stat(path); err == nil && info.Mode()&fs.ModeNamedPipe != 0 {
+			pipes[name] = path
 		}
-	}
-	for _, name := range spec.GetTables() {
-		add("", name)
-	}
-	for _, name := range spec.GetSource().GetFiles() {
-		add(spec.GetSource().GetFolder(), name)
 	}
 	return pipes
 }

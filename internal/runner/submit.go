@@ -10,7 +10,6 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/telemetry"
 )
@@ -134,15 +133,9 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 	if err != nil {
 		return fmt.Errorf("find the working directory: %w", err)
 	}
-	queryNamesFiles := len(api.Tables(spec)) > len(spec.GetTables())
-	if len(spec.GetSource().GetFiles()) > 0 || queryNamesFiles {
+	if len(spec.GetSource().GetFiles()) > 0 || len(api.Tables(spec)) > 0 { // their paths stay as they were given
 		s := ensureSource(spec)
 		s.Folder = filepath.Clean(absolute(workDir, s.GetFolder()))
-	}
-	for name, path := range spec.GetTables() {
-		if !IsResult(path) {
-			spec.Tables[name] = filepath.Clean(source.Below(&pb.Source{Folder: workDir}, path))
-		}
 	}
 	for _, stage := range api.Stages(spec) {
 		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -20,7 +21,7 @@ import (
 
 // part is a part of text.
 func part(name string, offset int64, text string) processor.Part {
-	return processor.Part{Name: name, Given: name, Offset: offset, Bytes: int64(len(text)), Open: func(context.Context) (io.ReadCloser, error) {
+	return processor.Part{Name: name, Given: name, Folders: filepath.Dir(name), Offset: offset, Bytes: int64(len(text)), Open: func(context.Context) (io.ReadCloser, error) {
 		return io.NopCloser(strings.NewReader(text)), nil
 	}}
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"iter"
 	"net/url"
 	"regexp"
 	"slices"
@@ -106,7 +107,7 @@ func Find(columns []*pb.Column, name string) *pb.Column {
 // file describes a part to the reader.
 func (r Request) file(part processor.Part) *reader.File {
 	file := &reader.File{Name: part.Name, Fields: part.Fields}
-	if !strings.Contains(part.Name, "=") && Find(r.Columns, "filename") == nil {
+	if !strings.Contains(part.Folders, "=") && Find(r.Columns, "filename") == nil {
 		return file
 	}
 	file.Constants = map[string]string{}
@@ -118,22 +119,45 @@ func (r Request) file(part processor.Part) *reader.File {
 	return file
 }
 
-// PlaceValue returns a part's value of the column filename, or of a column that a folder is
-// named after: AT for country in /data/country=AT/x.csv. It returns false for NULL.
-func PlaceValue(part processor.Part, column string) (string, bool) {
-	if sqlname.Equal(column, "filename") {
-		return part.Given, true
-	}
-	for folder := range strings.SplitSeq(part.Name, "/") {
-		if name, value, found := strings.Cut(folder, "="); found && sqlname.Equal(name, column) {
-			null := IsNullFolder(value)
-			if text, err := url.PathUnescape(value); err == nil {
-				value = text
+// FolderValues yields the name and the escaped value of each folder such as country=AT in a path of
+// folders, from the innermost one.
+func FolderValues(folders string) iter.Seq2[string, string] {
+	return func(yield func(name, value string) bool) {
+		for rest := folders; strings.Contains(rest, "="); {
+			slash := strings.LastIndexByte(rest, '/')
+			name, value, found := strings.Cut(rest[slash+1:], "=")
+			if found && name != "" && !strings.Contains(value, "=") && !yield(name, value) {
+				return
 			}
-			return value, !null
+			rest = rest[:max(slash, 0)]
+		}
+	}
+}
+
+// folderValue returns the escaped value of a part's innermost folder that is named after a column.
+func folderValue(part processor.Part, column string) (string, bool) {
+	for name, value := range FolderValues(part.Folders) {
+		if sqlname.Equal(name, column) {
+			return value, true
 		}
 	}
 	return "", false
+}
+
+// PlaceValue returns a part's value of a column that a folder is named after, such as AT for country
+// in country=AT/x.csv, or else of the column filename. It returns false for NULL.
+func PlaceValue(part processor.Part, column string) (string, bool) {
+	value, found := folderValue(part, column)
+	switch {
+	case !found && sqlname.Equal(column, "filename"):
+		return part.Given, true
+	case !found || IsNullFolder(value):
+		return "", false
+	}
+	if text, err := url.PathUnescape(value); err == nil {
+		value = text
+	}
+	return value, true
 }
 
 // NullFolder is the value in the name of a folder that stands for NULL.
@@ -143,7 +167,10 @@ const NullFolder = "__HIVE_DEFAULT_PARTITION__"
 func IsNullFolder(value string) bool { return value == NullFolder || sqlname.Equal(value, "NULL") }
 
 func inFolder(column string) func(processor.Part) bool {
-	return func(part processor.Part) bool { return strings.Contains(part.Name, "/"+column+"=") }
+	return func(part processor.Part) bool {
+		_, found := folderValue(part, column)
+		return found
+	}
 }
 
 // DialectOf returns the dialect of an input's text. Absent CSV options follow RFC 4180.

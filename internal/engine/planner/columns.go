@@ -151,11 +151,8 @@ func (p *planner) retype(ctx context.Context) error {
 	}
 	for _, c := range declared {
 		i := slices.IndexFunc(p.plan.Columns, func(known *pb.Column) bool { return sqlname.Equal(known.GetName(), c.GetName()) })
-		folder := func(f *pb.Fragment) bool {
-			return strings.Contains(sqlname.Fold("/"+f.GetPath()), sqlname.Fold("/"+c.GetName()+"="))
-		}
 		switch {
-		case p.inFolders() && slices.ContainsFunc(p.plan.GetFragments(), folder):
+		case p.fromFolders(c.GetName()):
 			return processor.Fatal("source.types: the column %s comes from folder names, and its type is inferred: CAST it in the query", c.GetName())
 		case i >= 0:
 			p.declare(p.plan.Columns[i], c.GetType())

@@ -3,51 +3,54 @@ package planner
 import (
 	"context"
 	"fmt"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// inFolders reports whether folder names give columns, which only a query adds.
+// inFolders reports whether folder names may give columns, which only a query adds.
 func (p *planner) inFolders() bool {
-	wanted := p.spec.GetSource().HivePartitioning
-	return (wanted == nil || *wanted) && slices.ContainsFunc(p.plan.GetFragments(), valued)
+	return len(folderKeys(p.spec.GetSource(), p.plan.GetFragments())) > 0
 }
 
-// valued reports whether a file lies below a folder that is named after a value.
-func valued(f *pb.Fragment) bool { return strings.Contains(filepath.Dir(f.GetPath()), "=") }
+// placeOf returns a part that has only a file's values of filename and of the folders' columns.
+func placeOf(src *pb.Source, f *pb.Fragment) processor.Part {
+	return processor.Part{Given: f.GetName(), Folders: source.Folders(src, f)}
+}
 
-// folderKeys returns the sorted column names in a path such as country=AT/year=2026/x.csv.
-func folderKeys(f *pb.Fragment) (keys []string) {
-	for folder := range strings.SplitSeq(filepath.Dir(f.GetPath()), "/") {
-		if key, _, _ := strings.Cut(folder, "="); key != "" && strings.Count(folder, "=") == 1 {
+// folderKeys returns the sorted column names in paths such as country=AT/year=2026/x.csv. As in
+// DuckDB, there are none unless all files have the same.
+func folderKeys(src *pb.Source, fragments []*pb.Fragment) (common []string) {
+	for i, f := range fragments {
+		var keys []string
+		for key := range format.FolderValues(source.Folders(src, f)) {
 			keys = append(keys, key)
 		}
+		slices.Sort(keys)
+		if keys = slices.Compact(keys); len(keys) == 0 || i > 0 && !slices.Equal(keys, common) {
+			return nil
+		}
+		common = keys
 	}
-	slices.Sort(keys)
-	return slices.Compact(keys)
+	return common
 }
 
-// folderColumns returns the columns that folders are named after. As in DuckDB, there are none
-// unless all files have the same.
-func folderColumns(fragments []*pb.Fragment) (columns []*pb.Column) {
-	keys := folderKeys(fragments[0])
-	if slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return !slices.Equal(folderKeys(f), keys) }) {
-		return nil
-	}
-	for _, key := range keys {
+// folderColumns returns the columns that folders are named after.
+func folderColumns(src *pb.Source, fragments []*pb.Fragment) (columns []*pb.Column) {
+	for _, key := range folderKeys(src, fragments) {
 		var values []string
 		for _, f := range fragments {
-			if value, ok := format.PlaceValue(processor.Part{Name: f.GetPath()}, key); ok {
+			if value, ok := format.PlaceValue(placeOf(src, f), key); ok {
 				values = append(values, value)
 			}
 		}
@@ -56,21 +59,36 @@ func folderColumns(fragments []*pb.Fragment) (columns []*pb.Column) {
 	return columns
 }
 
-// addFolders adds the columns that folders are named after. One that the files have too gets the
-// folder's value, in its place.
+// keepsOwn reports whether the files have a column that no folder of its name may replace. Only an
+// explicit hive_partitioning lets folders do that.
+func (p *planner) keepsOwn(name string) bool {
+	return !p.spec.GetSource().GetHivePartitioning() && format.Find(p.plan.GetColumns(), name) != nil
+}
+
+// fromFolders reports whether a column has its values from folder names.
+func (p *planner) fromFolders(name string) bool {
+	keys := folderKeys(p.spec.GetSource(), p.plan.GetFragments())
+	return !p.keepsOwn(name) && slices.ContainsFunc(keys, func(key string) bool { return sqlname.Equal(key, name) })
+}
+
+// addFolders adds the columns that folders are named after. One that replaces a column of the files
+// takes its place.
 func (p *planner) addFolders() {
 	p.columns = slices.Clone(p.plan.GetColumns())
-	if !p.inFolders() {
-		return
-	}
-	p.folders = folderColumns(p.plan.GetFragments())
-	for _, folder := range p.folders {
-		at := slices.IndexFunc(p.columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), folder.GetName()) })
-		if at < 0 {
-			p.columns = append(p.columns, folder)
+	for _, folder := range folderColumns(p.spec.GetSource(), p.plan.GetFragments()) {
+		name := folder.GetName()
+		switch at := slices.IndexFunc(p.columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), name) }); {
+		case p.keepsOwn(name):
+			p.source.Note(fmt.Sprintf("%sthe folder names %s=…, because the files have that column (--hive-partitioning takes the folders' values)", api.SkipNotePrefix, name))
 			continue
+		case at < 0:
+			p.columns = append(p.columns, folder)
+		case at >= len(p.plan.Columns): // another folder has the name in another case
+			continue
+		default:
+			p.columns[at], p.plan.Columns[at] = folder, &pb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
 		}
-		p.columns[at], p.plan.Columns[at] = folder, &pb.Column{Name: folder.GetName() + " (in the file)", Type: "VARCHAR"}
+		p.folders = append(p.folders, folder)
 	}
 }
 
@@ -80,14 +98,17 @@ func (p *planner) leaveOut(ctx context.Context, condition string) error {
 	fragments := p.plan.GetFragments()
 	rows := make([]string, len(fragments))
 	const index = `"file/index"` // no folder has a slash in its name
-	names := []string{index, "filename"}
-	for _, c := range p.folders {
+	columns, names := p.folders, []string{index}
+	if format.Find(columns, "filename") == nil {
+		columns = slices.Concat(columns, format.LineColumns()[1:2])
+	}
+	for _, c := range columns {
 		names = append(names, duckdb.QuoteName(c.GetName()))
 	}
 	for i, f := range fragments {
-		values := []string{fmt.Sprint(i), duckdb.QuoteString(f.GetName())}
-		for _, c := range p.folders {
-			values = append(values, fmt.Sprintf("CAST(%s AS %s)", sql.PathValue(processor.Part{Name: f.GetPath()}, c.GetName()), c.GetType()))
+		values := []string{fmt.Sprint(i)}
+		for _, c := range columns {
+			values = append(values, fmt.Sprintf("CAST(%s AS %s)", sql.PathValue(placeOf(p.spec.GetSource(), f), c.GetName()), c.GetType()))
 		}
 		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}

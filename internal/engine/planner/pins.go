@@ -23,7 +23,7 @@ type pins struct {
 }
 
 // add returns the path by which DuckDB reads a file. It ends with the file's own path,
-// since the extension and the folders' names decide the columns.
+// which messages show.
 func (p *pins) add(r *roots.Roots, path string) (string, error) {
 	if strings.Contains(path, `\`) && strings.ContainsAny(path, "*?[") { // DuckDB's patterns take \ for /
 		return "", processor.Fatal("SQL can't read %s, whose path has both a backslash and one of * ? [: rename it", path)

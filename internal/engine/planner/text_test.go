@@ -142,9 +142,9 @@ func TestFolderTypes(t *testing.T) {
 	} {
 		var fragments []*pb.Fragment
 		for path := range strings.FieldsSeq(paths) {
-			fragments = append(fragments, &pb.Fragment{Path: "/" + path + "/x=1.csv"})
+			fragments = append(fragments, &pb.Fragment{Name: path + "/x=1.csv"})
 		}
-		if got := columnText(folderColumns(fragments)); got != want && !(want == "" && folderColumns(fragments) == nil) {
+		if got := columnText(folderColumns(nil, fragments)); got != want && !(want == "" && folderColumns(nil, fragments) == nil) {
 			t.Errorf("%s: got %s, want %s", paths, got, want)
 		}
 	}

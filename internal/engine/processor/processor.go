@@ -79,6 +79,8 @@ type Part struct {
 	Name string
 	// Given is the path as the user wrote it, for the column `filename`.
 	Given string
+	// Folders is the part of Given whose folder names give columns; empty if none do.
+	Folders string
 	// Offset is the position of the part's first record in the file, in its fragment's unit.
 	Offset int64
 	// Bytes is the part's approximate size, for progress.

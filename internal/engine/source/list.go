@@ -116,17 +116,33 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	return list, nil
 }
 
-// givenName returns a file's path in the style of its entry: absolute, or relative to a folder.
+// givenName returns a file's path in the style of its entry: absolute, or relative to a folder. It has
+// all folders that the entry names, and no others.
 func givenName(path, entry, folder string) string {
 	if name, ok := pipeName(path); ok {
 		return name
 	}
-	if !filepath.IsAbs(entry) {
-		if relative, err := filepath.Rel(folder, path); err == nil {
-			return relative
-		}
+	if filepath.IsAbs(entry) {
+		return path
+	}
+	up := ""
+	for rest := filepath.Clean(entry) + "/"; strings.HasPrefix(rest, "../"); rest = rest[len("../"):] {
+		up, folder = up+"../", filepath.Dir(folder)
+	}
+	if relative, err := filepath.Rel(folder, path); err == nil {
+		return up + relative
 	}
 	return path
+}
+
+// Folders returns the folders whose names may give a file columns: those that the source's entry
+// names or matches. The working directory and the folders above it never count.
+func Folders(src *pb.Source, f *pb.Fragment) string {
+	if src != nil && src.HivePartitioning != nil && !src.GetHivePartitioning() {
+		return ""
+	}
+	folders, _ := filepath.Split(f.GetName())
+	return folders
 }
 
 // copiesFolder holds a client's copies of standard input and of pipes.

@@ -59,7 +59,7 @@ func (r *Reader) Parts(splits []*pb.Split) []processor.Part {
 func (r *Reader) part(s *pb.Split) processor.Part {
 	f := s.GetSource()
 	p := processor.Part{
-		Name: f.GetPath(), Given: f.GetName(), Offset: s.GetFrom(), Bytes: splitBytes(s),
+		Name: f.GetPath(), Given: f.GetName(), Folders: Folders(r.source, f), Offset: s.GetFrom(), Bytes: splitBytes(s),
 		Whole: s.GetFrom() == 0 && s.GetTo() >= f.GetExtent(), ToRow: -1,
 	}
 	if f.GetUnit() != pb.Unit_UNIT_RECORDS {

@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -29,7 +30,7 @@ func columns(pairs ...string) []*pb.Column {
 // textPart is a part that holds text.
 func textPart(name string, offset int64, text string) processor.Part {
 	open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(strings.NewReader(text)), nil }
-	return processor.Part{Name: name, Given: name, Offset: offset, Bytes: int64(len(text)), ToRow: -1, Open: open, All: open}
+	return processor.Part{Name: name, Given: name, Folders: filepath.Dir(name), Offset: offset, Bytes: int64(len(text)), ToRow: -1, Open: open, All: open}
 }
 
 // collector is an output that keeps rows as text.

@@ -28,7 +28,7 @@ func writeParquet(t *testing.T, path, query string) {
 // parquetPart is a whole file.
 func parquetPart(t *testing.T, path string) processor.Part {
 	t.Helper()
-	part := processor.Part{Name: path, Given: filepath.Base(path), Whole: true}
+	part := processor.Part{Name: path, Given: filepath.Base(path), Folders: filepath.Dir(path), Whole: true}
 	part.Check = func() error {
 		if _, err := os.Stat(path); err != nil {
 			return processor.InputGone("%v", err)

@@ -1868,7 +1868,9 @@ type ReplanStep struct {
 	// A SHA-256 over the paths, sizes and times of the plan's fragments.
 	Files []byte `protobuf:"bytes,4,opt,name=files,proto3" json:"files,omitempty"`
 	// The memory of one slot that the first planning assumed, in bytes.
-	SlotBytes     int64 `protobuf:"varint,5,opt,name=slot_bytes,json=slotBytes,proto3" json:"slot_bytes,omitempty"`
+	SlotBytes int64 `protobuf:"varint,5,opt,name=slot_bytes,json=slotBytes,proto3" json:"slot_bytes,omitempty"`
+	// The time that the job's clocks show, as in SqlStep.
+	NowUnixMicros int64 `protobuf:"varint,6,opt,name=now_unix_micros,json=nowUnixMicros,proto3" json:"now_unix_micros,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1934,6 +1936,13 @@ func (x *ReplanStep) GetFiles() []byte {
 func (x *ReplanStep) GetSlotBytes() int64 {
 	if x != nil {
 		return x.SlotBytes
+	}
+	return 0
+}
+
+func (x *ReplanStep) GetNowUnixMicros() int64 {
+	if x != nil {
+		return x.NowUnixMicros
 	}
 	return 0
 }
@@ -2176,7 +2185,9 @@ type Window struct {
 	// An SQL expression that returns the window start of a state row.
 	Start string `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	// A query that takes a time as its parameter, and returns the start of that time's window.
-	Of            string `protobuf:"bytes,2,opt,name=of,proto3" json:"of,omitempty"`
+	Of string `protobuf:"bytes,2,opt,name=of,proto3" json:"of,omitempty"`
+	// The time that the clocks in `of` show, as in SqlStep.
+	NowUnixMicros int64 `protobuf:"varint,3,opt,name=now_unix_micros,json=nowUnixMicros,proto3" json:"now_unix_micros,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2223,6 +2234,13 @@ func (x *Window) GetOf() string {
 		return x.Of
 	}
 	return ""
+}
+
+func (x *Window) GetNowUnixMicros() int64 {
+	if x != nil {
+		return x.NowUnixMicros
+	}
+	return 0
 }
 
 // CommitStep is one phase of the commit of output files. Each phase can safely run again after an
@@ -2417,7 +2435,17 @@ type SqlStep struct {
 	// these, a field that the schema lacks makes the record bad.
 	Members []string `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
 	// The tables that the query reads in addition to `batch`.
-	Tables        []*Table `protobuf:"bytes,6,rep,name=tables,proto3" json:"tables,omitempty"`
+	Tables []*Table `protobuf:"bytes,6,rep,name=tables,proto3" json:"tables,omitempty"`
+	// The time that the query's clocks show, in microseconds since 1970; 0 if it reads no clock.
+	NowUnixMicros int64 `protobuf:"varint,7,opt,name=now_unix_micros,json=nowUnixMicros,proto3" json:"now_unix_micros,omitempty"`
+	// The query is recursive, so it may scan a table once for each iteration.
+	Recursive bool `protobuf:"varint,8,opt,name=recursive,proto3" json:"recursive,omitempty"`
+	// The query calls setseed, so no other job may use its instance of DuckDB afterwards.
+	SetsSeed bool `protobuf:"varint,9,opt,name=sets_seed,json=setsSeed,proto3" json:"sets_seed,omitempty"`
+	// The query only selects the columns of `batch` that `result` names.
+	OnlySelects bool `protobuf:"varint,10,opt,name=only_selects,json=onlySelects,proto3" json:"only_selects,omitempty"`
+	// Columns of `batch` that the query ignores. A stored copy of the batch leaves them out.
+	Unread        []string `protobuf:"bytes,11,rep,name=unread,proto3" json:"unread,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2490,6 +2518,41 @@ func (x *SqlStep) GetMembers() []string {
 func (x *SqlStep) GetTables() []*Table {
 	if x != nil {
 		return x.Tables
+	}
+	return nil
+}
+
+func (x *SqlStep) GetNowUnixMicros() int64 {
+	if x != nil {
+		return x.NowUnixMicros
+	}
+	return 0
+}
+
+func (x *SqlStep) GetRecursive() bool {
+	if x != nil {
+		return x.Recursive
+	}
+	return false
+}
+
+func (x *SqlStep) GetSetsSeed() bool {
+	if x != nil {
+		return x.SetsSeed
+	}
+	return false
+}
+
+func (x *SqlStep) GetOnlySelects() bool {
+	if x != nil {
+		return x.OnlySelects
+	}
+	return false
+}
+
+func (x *SqlStep) GetUnread() []string {
+	if x != nil {
+		return x.Unread
 	}
 	return nil
 }
@@ -3110,7 +3173,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06replan\x18\v \x01(\v2\x17.millrace.v1.ReplanStepH\x00R\x06replan\x121\n" +
 	"\x06repeat\x18\f \x01(\v2\x17.millrace.v1.RepeatStepH\x00R\x06repeat\x12*\n" +
 	"\x06tables\x18\x1e \x03(\v2\x12.millrace.v1.TableR\x06tablesB\v\n" +
-	"\tprocessor\"\x94\x01\n" +
+	"\tprocessor\"\xbc\x01\n" +
 	"\n" +
 	"ReplanStep\x12\x14\n" +
 	"\x05stage\x18\x01 \x01(\rR\x05stage\x12\x1a\n" +
@@ -3119,7 +3182,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"fleetSlots\x12\x14\n" +
 	"\x05files\x18\x04 \x01(\fR\x05files\x12\x1d\n" +
 	"\n" +
-	"slot_bytes\x18\x05 \x01(\x03R\tslotBytes\"\xaf\x01\n" +
+	"slot_bytes\x18\x05 \x01(\x03R\tslotBytes\x12&\n" +
+	"\x0fnow_unix_micros\x18\x06 \x01(\x03R\rnowUnixMicros\"\xaf\x01\n" +
 	"\n" +
 	"RepeatStep\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x12\n" +
@@ -3147,10 +3211,11 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"StartEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01B\b\n" +
-	"\x06_since\".\n" +
+	"\x06_since\"V\n" +
 	"\x06Window\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\tR\x05start\x12\x0e\n" +
-	"\x02of\x18\x02 \x01(\tR\x02of\"<\n" +
+	"\x02of\x18\x02 \x01(\tR\x02of\x12&\n" +
+	"\x0fnow_unix_micros\x18\x03 \x01(\x03R\rnowUnixMicros\"<\n" +
 	"\n" +
 	"CommitStep\x12.\n" +
 	"\x05phase\x18\x01 \x01(\x0e2\x18.millrace.v1.CommitPhaseR\x05phase\"d\n" +
@@ -3163,14 +3228,20 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"CommitList\x12-\n" +
 	"\x05files\x18\x01 \x03(\v2\x17.millrace.v1.OutputFileR\x05files\x12\x16\n" +
-	"\x06remove\x18\x02 \x03(\fR\x06remove\"\xd9\x01\n" +
+	"\x06remove\x18\x02 \x03(\fR\x06remove\"\xf7\x02\n" +
 	"\aSqlStep\x12\x14\n" +
 	"\x05query\x18\x01 \x01(\tR\x05query\x12-\n" +
 	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12+\n" +
 	"\x06result\x18\x03 \x03(\v2\x13.millrace.v1.ColumnR\x06result\x12\x16\n" +
 	"\x06before\x18\x04 \x03(\tR\x06before\x12\x18\n" +
 	"\amembers\x18\x05 \x03(\tR\amembers\x12*\n" +
-	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\"\xd7\x01\n" +
+	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\x12&\n" +
+	"\x0fnow_unix_micros\x18\a \x01(\x03R\rnowUnixMicros\x12\x1c\n" +
+	"\trecursive\x18\b \x01(\bR\trecursive\x12\x1b\n" +
+	"\tsets_seed\x18\t \x01(\bR\bsetsSeed\x12!\n" +
+	"\fonly_selects\x18\n" +
+	" \x01(\bR\vonlySelects\x12\x16\n" +
+	"\x06unread\x18\v \x03(\tR\x06unread\"\xd7\x01\n" +
 	"\x05Table\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
 	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceR\x06source\x12'\n" +

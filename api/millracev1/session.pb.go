@@ -1170,7 +1170,10 @@ type Widening struct {
 	// The name of the file that has the value; at most 512 bytes.
 	File string `protobuf:"bytes,5,opt,name=file,proto3" json:"file,omitempty"`
 	// The column's table; empty for the job's source. At most 4,200 bytes.
-	Table         string `protobuf:"bytes,6,opt,name=table,proto3" json:"table,omitempty"`
+	Table string `protobuf:"bytes,6,opt,name=table,proto3" json:"table,omitempty"`
+	// The format that the value needs, if the guessed order of day and month is wrong; at most 100
+	// bytes. The type then stays the same.
+	TimeFormat    string `protobuf:"bytes,7,opt,name=time_format,json=timeFormat,proto3" json:"time_format,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1243,6 +1246,13 @@ func (x *Widening) GetFile() string {
 func (x *Widening) GetTable() string {
 	if x != nil {
 		return x.Table
+	}
+	return ""
+}
+
+func (x *Widening) GetTimeFormat() string {
+	if x != nil {
+		return x.TimeFormat
 	}
 	return ""
 }
@@ -2731,14 +2741,16 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vbad_records\x18\x05 \x03(\v2\x16.millrace.v1.BadRecordR\n" +
 	"badRecords\x123\n" +
 	"\twidenings\x18\x06 \x03(\v2\x15.millrace.v1.WideningR\twidenings\x12!\n" +
-	"\fafter_source\x18\a \x01(\bR\vafterSource\"\x92\x01\n" +
+	"\fafter_source\x18\a \x01(\bR\vafterSource\"\xb3\x01\n" +
 	"\bWidening\x12\x16\n" +
 	"\x06column\x18\x01 \x01(\tR\x06column\x12\x18\n" +
 	"\aguessed\x18\x02 \x01(\tR\aguessed\x12\x14\n" +
 	"\x05wider\x18\x03 \x01(\tR\x05wider\x12\x14\n" +
 	"\x05value\x18\x04 \x01(\tR\x05value\x12\x12\n" +
 	"\x04file\x18\x05 \x01(\tR\x04file\x12\x14\n" +
-	"\x05table\x18\x06 \x01(\tR\x05table\"g\n" +
+	"\x05table\x18\x06 \x01(\tR\x05table\x12\x1f\n" +
+	"\vtime_format\x18\a \x01(\tR\n" +
+	"timeFormat\"g\n" +
 	"\tBadRecord\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x16\n" +

@@ -86,7 +86,11 @@ func (c *checker) fresh(ctx context.Context, seed uint64, dir string) (*Job, *or
 		return job, o, nil
 	}
 	t, err := o.table(job)
-	for range 1 + r.IntN(4) {
+	steps := 1 + r.IntN(4)
+	if job.Binding {
+		steps = 1
+	}
+	for range steps {
 		if err != nil {
 			return job, nil, err
 		}
@@ -133,7 +137,9 @@ func (o *oracle) grow(job *Job, t table, r *rand.Rand) (table, error) {
 	var err error
 	for range patience {
 		step := t.step(r, job.Dialect)
-		if len(job.Tables) > 0 && r.IntN(3) > 0 {
+		if job.Binding {
+			step = binding(r, job.Tables)
+		} else if len(job.Tables) > 0 && r.IntN(3) > 0 {
 			step = t.join(r, job.Tables)
 		}
 		if err = o.apply(step); err != nil {

@@ -22,7 +22,8 @@
 //	go run ./internal/tests/combos/millrace run --explain /tmp/millrace-combos/17/job.json
 //
 // Where things are: values.go and data.go make the data, write.go and dialect.go the
-// files, query.go queries, tables.go named tables and joins, steps.go programs and
+// files, query.go queries, tables.go named tables and joins, binding.go queries that
+// depend on DuckDB's binder, steps.go programs and
 // functions with what they mean in SQL, job.go puts a job together, oracle.go asks
 // DuckDB, run.go runs the job and result.go reads what came, check.go compares,
 // shrink.go makes it smaller.

@@ -26,6 +26,8 @@ type Job struct {
 
 	Tables     []NamedTable
 	Partitions int // 0 leaves the choice to the planner
+	// Binding means that the job's only step is a query of bindingGrammar.
+	Binding bool
 }
 
 // Step is one thing that is done to all records: some stages of the job, and what
@@ -60,12 +62,17 @@ type Sink struct {
 	Single bool
 }
 
+var zones = []string{"UTC", "UTC", "Europe/Vienna", "America/New_York", "Asia/Kolkata"}
+
 // newJob makes a job without steps: which there may be depends on the columns.
 func newJob(seed uint64) (*Job, *rand.Rand) {
 	r := rand.New(rand.NewPCG(seed, 0))
+	if seed%3 == 0 {
+		return newBindingJob(seed, r), r
+	}
 	j := &Job{
 		Seed: seed, Dialect: newDialect(r), Slots: 1 + r.IntN(maxSlots),
-		Zone: pick(r, "UTC", "UTC", "Europe/Vienna", "America/New_York", "Asia/Kolkata"),
+		Zone: pick(r, zones...),
 	}
 	files, most := pick(r, 1, 1, 2, 3, 10, 1+r.IntN(40)), pick(r, 30, 30, 30, 1000)
 	if r.IntN(40) == 0 {

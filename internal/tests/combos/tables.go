@@ -89,9 +89,8 @@ func (o *oracle) writeTable(t NamedTable) error {
 }
 
 // joinGrammar generates queries over the relations $A, $B and $C, which all have the columns of a
-// NamedTable. <name> stands for any alternative of that rule. Every query has only one right
-// answer: a LIMIT or a window orders by all columns.
-var joinGrammar = map[string][]string{
+// NamedTable. Every query has only one right answer: a LIMIT or a window orders by all columns.
+var joinGrammar = grammar{
 	"query": {"<pairs>", "<pairs>", "<pairs>", "<triples>", "<triples>", "<subquery>", "<subquery>", "<subquery>", "<set>", "<window>", "<groups>"},
 	"A":     {"$A", "$A", "$A", "(<derived> $A <rest>)", "(FROM $A ORDER BY ALL LIMIT 9)"},
 	"B":     {"$B", "$B", "$B", "(<derived> $B <rest>)", "(SELECT max(id) AS id, n, min(k) AS k, max(d) AS d FROM $B GROUP BY n)"},
@@ -174,12 +173,15 @@ var joinGrammar = map[string][]string{
 	"sets": {"ROLLUP (n, k)", "CUBE (n, k)", "GROUPING SETS ((n), (n, k))"},
 }
 
-var ruleName = regexp.MustCompile(`<\w+>`)
+// grammar has the alternatives of each rule. In an alternative, <name> stands for that rule.
+type grammar map[string][]string
+
+var ruleName = regexp.MustCompile(`<\w[\w ]*>`)
 
 // expand replaces the names of rules in a text by random alternatives.
-func expand(r *rand.Rand, text string) string {
+func (g grammar) expand(r *rand.Rand, text string) string {
 	return ruleName.ReplaceAllStringFunc(text, func(name string) string {
-		return expand(r, pick(r, joinGrammar[strings.Trim(name, "<>")]...))
+		return g.expand(r, pick(r, g[strings.Trim(name, "<>")]...))
 	})
 }
 
@@ -208,7 +210,7 @@ func (t table) keyed(r *rand.Rand) string {
 
 // join is a random query over the input and the named tables.
 func (t table) join(r *rand.Rand, tables []NamedTable) Step {
-	query := expand(r, "<query>")
+	query := joinGrammar.expand(r, "<query>")
 	relations := []string{t.keyed(r), tables[0].Name, tables[1].Name}
 	used := 1 // the input must be among the relations that the query uses
 	if strings.Contains(query, "$C") {

@@ -62,6 +62,9 @@ const (
 	OutcomeClass_OUTCOME_CLASS_BAD_DATA OutcomeClass = 13
 	// The worker fell silent or was lost. Only the coordinator's log has this class.
 	OutcomeClass_OUTCOME_CLASS_EXPIRED OutcomeClass = 14
+	// The worker's process crashed, and its supervisor started another. The batch runs again, alone on
+	// a worker. It costs no retry. Only the coordinator sets this class.
+	OutcomeClass_OUTCOME_CLASS_CRASHED OutcomeClass = 15
 )
 
 // Enum value maps for OutcomeClass.
@@ -82,6 +85,7 @@ var (
 		12: "OUTCOME_CLASS_UNABLE",
 		13: "OUTCOME_CLASS_BAD_DATA",
 		14: "OUTCOME_CLASS_EXPIRED",
+		15: "OUTCOME_CLASS_CRASHED",
 	}
 	OutcomeClass_value = map[string]int32{
 		"OUTCOME_CLASS_UNSPECIFIED":     0,
@@ -99,6 +103,7 @@ var (
 		"OUTCOME_CLASS_UNABLE":          12,
 		"OUTCOME_CLASS_BAD_DATA":        13,
 		"OUTCOME_CLASS_EXPIRED":         14,
+		"OUTCOME_CLASS_CRASHED":         15,
 	}
 )
 
@@ -333,8 +338,13 @@ type Attach struct {
 	Jobs []uint64 `protobuf:"varint,14,rep,packed,name=jobs,proto3" json:"jobs,omitempty"`
 	// The worker could read a private store: see Attached.store_private.
 	ReadsPrivateStore bool `protobuf:"varint,15,opt,name=reads_private_store,json=readsPrivateStore,proto3" json:"reads_private_store,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// A random number that identifies the worker's supervisor; 0 without one. A supervisor starts a
+	// new process only after the previous one has crashed.
+	Supervisor uint64 `protobuf:"fixed64,16,opt,name=supervisor,proto3" json:"supervisor,omitempty"`
+	// The last crash under this supervisor; absent before the first.
+	Crash         *Crash `protobuf:"bytes,17,opt,name=crash,proto3" json:"crash,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Attach) Reset() {
@@ -472,6 +482,85 @@ func (x *Attach) GetReadsPrivateStore() bool {
 	return false
 }
 
+func (x *Attach) GetSupervisor() uint64 {
+	if x != nil {
+		return x.Supervisor
+	}
+	return 0
+}
+
+func (x *Attach) GetCrash() *Crash {
+	if x != nil {
+		return x.Crash
+	}
+	return nil
+}
+
+// Crash describes how a worker's previous process ended.
+type Crash struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of crashes under the supervisor, including this one.
+	Count uint32 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	// The cause, such as a signal or too much memory; at most 500 bytes.
+	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The process ended itself, because one attempt could not be stopped. That attempt's outcome is
+	// in Attach.outcomes, and the other attempts are not suspected.
+	Deliberate    bool `protobuf:"varint,3,opt,name=deliberate,proto3" json:"deliberate,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Crash) Reset() {
+	*x = Crash{}
+	mi := &file_millrace_v1_session_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Crash) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Crash) ProtoMessage() {}
+
+func (x *Crash) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Crash.ProtoReflect.Descriptor instead.
+func (*Crash) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Crash) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *Crash) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Crash) GetDeliberate() bool {
+	if x != nil {
+		return x.Deliberate
+	}
+	return false
+}
+
 // Fence is a fencing token: it identifies a lease uniquely across all logs and terms. A stale fence
 // can't renew or report for another lease.
 type Fence struct {
@@ -495,7 +584,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_millrace_v1_session_proto_msgTypes[2]
+	mi := &file_millrace_v1_session_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -507,7 +596,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[2]
+	mi := &file_millrace_v1_session_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -520,7 +609,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Fence) GetLog() uint64 {
@@ -575,7 +664,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_millrace_v1_session_proto_msgTypes[3]
+	mi := &file_millrace_v1_session_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -587,7 +676,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[3]
+	mi := &file_millrace_v1_session_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -600,7 +689,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Range) GetJob() uint64 {
@@ -650,7 +739,7 @@ type HeldLease struct {
 
 func (x *HeldLease) Reset() {
 	*x = HeldLease{}
-	mi := &file_millrace_v1_session_proto_msgTypes[4]
+	mi := &file_millrace_v1_session_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -662,7 +751,7 @@ func (x *HeldLease) String() string {
 func (*HeldLease) ProtoMessage() {}
 
 func (x *HeldLease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[4]
+	mi := &file_millrace_v1_session_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -675,7 +764,7 @@ func (x *HeldLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldLease.ProtoReflect.Descriptor instead.
 func (*HeldLease) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *HeldLease) GetFence() *Fence {
@@ -727,7 +816,7 @@ type Credit struct {
 
 func (x *Credit) Reset() {
 	*x = Credit{}
-	mi := &file_millrace_v1_session_proto_msgTypes[5]
+	mi := &file_millrace_v1_session_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -739,7 +828,7 @@ func (x *Credit) String() string {
 func (*Credit) ProtoMessage() {}
 
 func (x *Credit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[5]
+	mi := &file_millrace_v1_session_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -752,7 +841,7 @@ func (x *Credit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Credit.ProtoReflect.Descriptor instead.
 func (*Credit) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Credit) GetLeases() uint32 {
@@ -782,7 +871,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_millrace_v1_session_proto_msgTypes[6]
+	mi := &file_millrace_v1_session_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -794,7 +883,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[6]
+	mi := &file_millrace_v1_session_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -807,7 +896,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Heartbeat) GetSequence() uint64 {
@@ -841,7 +930,7 @@ type Progress struct {
 
 func (x *Progress) Reset() {
 	*x = Progress{}
-	mi := &file_millrace_v1_session_proto_msgTypes[7]
+	mi := &file_millrace_v1_session_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -853,7 +942,7 @@ func (x *Progress) String() string {
 func (*Progress) ProtoMessage() {}
 
 func (x *Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[7]
+	mi := &file_millrace_v1_session_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -866,7 +955,7 @@ func (x *Progress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Progress.ProtoReflect.Descriptor instead.
 func (*Progress) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Progress) GetFence() *Fence {
@@ -935,7 +1024,7 @@ type Outcome struct {
 
 func (x *Outcome) Reset() {
 	*x = Outcome{}
-	mi := &file_millrace_v1_session_proto_msgTypes[8]
+	mi := &file_millrace_v1_session_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -947,7 +1036,7 @@ func (x *Outcome) String() string {
 func (*Outcome) ProtoMessage() {}
 
 func (x *Outcome) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[8]
+	mi := &file_millrace_v1_session_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -960,7 +1049,7 @@ func (x *Outcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcome.ProtoReflect.Descriptor instead.
 func (*Outcome) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Outcome) GetFence() *Fence {
@@ -1079,7 +1168,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_millrace_v1_session_proto_msgTypes[9]
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1091,7 +1180,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[9]
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1104,7 +1193,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Failure) GetMessage() string {
@@ -1180,7 +1269,7 @@ type Widening struct {
 
 func (x *Widening) Reset() {
 	*x = Widening{}
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1281,7 @@ func (x *Widening) String() string {
 func (*Widening) ProtoMessage() {}
 
 func (x *Widening) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1205,7 +1294,7 @@ func (x *Widening) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Widening.ProtoReflect.Descriptor instead.
 func (*Widening) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Widening) GetColumn() string {
@@ -1274,7 +1363,7 @@ type BadRecord struct {
 
 func (x *BadRecord) Reset() {
 	*x = BadRecord{}
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1286,7 +1375,7 @@ func (x *BadRecord) String() string {
 func (*BadRecord) ProtoMessage() {}
 
 func (x *BadRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1299,7 +1388,7 @@ func (x *BadRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadRecord.ProtoReflect.Descriptor instead.
 func (*BadRecord) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *BadRecord) GetFile() string {
@@ -1362,7 +1451,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1374,7 +1463,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1387,7 +1476,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DeadLetter) GetFile() string {
@@ -1510,7 +1599,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1522,7 +1611,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1535,7 +1624,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Counters) GetRecordsIn() int64 {
@@ -1607,7 +1696,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1619,7 +1708,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1632,7 +1721,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Output) GetKind() OutputKind {
@@ -1717,7 +1806,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1729,7 +1818,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1742,7 +1831,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -1854,7 +1943,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1866,7 +1955,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1879,7 +1968,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -2003,7 +2092,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2015,7 +2104,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2028,7 +2117,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2152,7 +2241,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2164,7 +2253,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2177,7 +2266,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2252,7 +2341,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2264,7 +2353,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2277,7 +2366,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2424,7 +2513,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2436,7 +2525,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2449,7 +2538,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2476,7 +2565,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2488,7 +2577,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2501,7 +2590,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2546,7 +2635,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2558,7 +2647,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2571,7 +2660,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2603,7 +2692,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2615,7 +2704,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2628,7 +2717,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2665,7 +2754,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05drain\x18\x05 \x01(\bR\x05drain\x12\x14\n" +
 	"\x05piece\x18\x06 \x01(\fR\x05piece\x12\x1d\n" +
 	"\n" +
-	"last_piece\x18\a \x01(\bR\tlastPiece\"\xb8\x04\n" +
+	"last_piece\x18\a \x01(\bR\tlastPiece\"\x82\x05\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -2685,10 +2774,20 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x06leases\x18\f \x03(\v2\x16.millrace.v1.HeldLeaseR\x06leases\x120\n" +
 	"\boutcomes\x18\r \x03(\v2\x14.millrace.v1.OutcomeR\boutcomes\x12\x12\n" +
 	"\x04jobs\x18\x0e \x03(\x04R\x04jobs\x12.\n" +
-	"\x13reads_private_store\x18\x0f \x01(\bR\x11readsPrivateStore\x1a9\n" +
+	"\x13reads_private_store\x18\x0f \x01(\bR\x11readsPrivateStore\x12\x1e\n" +
+	"\n" +
+	"supervisor\x18\x10 \x01(\x06R\n" +
+	"supervisor\x12(\n" +
+	"\x05crash\x18\x11 \x01(\v2\x12.millrace.v1.CrashR\x05crash\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"m\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"U\n" +
+	"\x05Crash\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\rR\x05count\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x1e\n" +
+	"\n" +
+	"deliberate\x18\x03 \x01(\bR\n" +
+	"deliberate\"m\n" +
 	"\x05Fence\x12\x10\n" +
 	"\x03log\x18\x01 \x01(\x06R\x03log\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x14\n" +
@@ -2878,7 +2977,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12\x1d\n" +
 	"\n" +
 	"if_waiting\x18\x02 \x01(\bR\tifWaiting\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason*\xc2\x03\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason*\xdd\x03\n" +
 	"\fOutcomeClass\x12\x1d\n" +
 	"\x19OUTCOME_CLASS_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OUTCOME_CLASS_DONE\x10\x01\x12!\n" +
@@ -2895,7 +2994,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x15OUTCOME_CLASS_NO_ROOM\x10\v\x12\x18\n" +
 	"\x14OUTCOME_CLASS_UNABLE\x10\f\x12\x1a\n" +
 	"\x16OUTCOME_CLASS_BAD_DATA\x10\r\x12\x19\n" +
-	"\x15OUTCOME_CLASS_EXPIRED\x10\x0e*\x9a\x01\n" +
+	"\x15OUTCOME_CLASS_EXPIRED\x10\x0e\x12\x19\n" +
+	"\x15OUTCOME_CLASS_CRASHED\x10\x0f*\x9a\x01\n" +
 	"\tLeaseKind\x12\x1a\n" +
 	"\x16LEASE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEASE_KIND_PLAN\x10\x01\x12\x16\n" +
@@ -2919,112 +3019,114 @@ func file_millrace_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_millrace_v1_session_proto_goTypes = []any{
 	(OutcomeClass)(0),           // 0: millrace.v1.OutcomeClass
 	(LeaseKind)(0),              // 1: millrace.v1.LeaseKind
 	(*SessionRequest)(nil),      // 2: millrace.v1.SessionRequest
 	(*Attach)(nil),              // 3: millrace.v1.Attach
-	(*Fence)(nil),               // 4: millrace.v1.Fence
-	(*Range)(nil),               // 5: millrace.v1.Range
-	(*HeldLease)(nil),           // 6: millrace.v1.HeldLease
-	(*Credit)(nil),              // 7: millrace.v1.Credit
-	(*Heartbeat)(nil),           // 8: millrace.v1.Heartbeat
-	(*Progress)(nil),            // 9: millrace.v1.Progress
-	(*Outcome)(nil),             // 10: millrace.v1.Outcome
-	(*Failure)(nil),             // 11: millrace.v1.Failure
-	(*Widening)(nil),            // 12: millrace.v1.Widening
-	(*BadRecord)(nil),           // 13: millrace.v1.BadRecord
-	(*DeadLetter)(nil),          // 14: millrace.v1.DeadLetter
-	(*Counters)(nil),            // 15: millrace.v1.Counters
-	(*Output)(nil),              // 16: millrace.v1.Output
-	(*SessionResponse)(nil),     // 17: millrace.v1.SessionResponse
-	(*Attached)(nil),            // 18: millrace.v1.Attached
-	(*JobContext)(nil),          // 19: millrace.v1.JobContext
-	(*Overflow)(nil),            // 20: millrace.v1.Overflow
-	(*Lease)(nil),               // 21: millrace.v1.Lease
-	(*Outputs)(nil),             // 22: millrace.v1.Outputs
-	(*Split)(nil),               // 23: millrace.v1.Split
-	(*OutcomeAck)(nil),          // 24: millrace.v1.OutcomeAck
-	(*Revoke)(nil),              // 25: millrace.v1.Revoke
-	nil,                         // 26: millrace.v1.Attach.LabelsEntry
-	nil,                         // 27: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil), // 28: google.protobuf.Duration
-	(*Plan)(nil),                // 29: millrace.v1.Plan
-	(OutputKind)(0),             // 30: millrace.v1.OutputKind
-	(*JobSpec)(nil),             // 31: millrace.v1.JobSpec
-	(*StagePlan)(nil),           // 32: millrace.v1.StagePlan
-	(*Upload)(nil),              // 33: millrace.v1.Upload
-	(*FileList)(nil),            // 34: millrace.v1.FileList
-	(*Fragment)(nil),            // 35: millrace.v1.Fragment
+	(*Crash)(nil),               // 4: millrace.v1.Crash
+	(*Fence)(nil),               // 5: millrace.v1.Fence
+	(*Range)(nil),               // 6: millrace.v1.Range
+	(*HeldLease)(nil),           // 7: millrace.v1.HeldLease
+	(*Credit)(nil),              // 8: millrace.v1.Credit
+	(*Heartbeat)(nil),           // 9: millrace.v1.Heartbeat
+	(*Progress)(nil),            // 10: millrace.v1.Progress
+	(*Outcome)(nil),             // 11: millrace.v1.Outcome
+	(*Failure)(nil),             // 12: millrace.v1.Failure
+	(*Widening)(nil),            // 13: millrace.v1.Widening
+	(*BadRecord)(nil),           // 14: millrace.v1.BadRecord
+	(*DeadLetter)(nil),          // 15: millrace.v1.DeadLetter
+	(*Counters)(nil),            // 16: millrace.v1.Counters
+	(*Output)(nil),              // 17: millrace.v1.Output
+	(*SessionResponse)(nil),     // 18: millrace.v1.SessionResponse
+	(*Attached)(nil),            // 19: millrace.v1.Attached
+	(*JobContext)(nil),          // 20: millrace.v1.JobContext
+	(*Overflow)(nil),            // 21: millrace.v1.Overflow
+	(*Lease)(nil),               // 22: millrace.v1.Lease
+	(*Outputs)(nil),             // 23: millrace.v1.Outputs
+	(*Split)(nil),               // 24: millrace.v1.Split
+	(*OutcomeAck)(nil),          // 25: millrace.v1.OutcomeAck
+	(*Revoke)(nil),              // 26: millrace.v1.Revoke
+	nil,                         // 27: millrace.v1.Attach.LabelsEntry
+	nil,                         // 28: millrace.v1.Counters.CustomEntry
+	(*durationpb.Duration)(nil), // 29: google.protobuf.Duration
+	(*Plan)(nil),                // 30: millrace.v1.Plan
+	(OutputKind)(0),             // 31: millrace.v1.OutputKind
+	(*JobSpec)(nil),             // 32: millrace.v1.JobSpec
+	(*StagePlan)(nil),           // 33: millrace.v1.StagePlan
+	(*Upload)(nil),              // 34: millrace.v1.Upload
+	(*FileList)(nil),            // 35: millrace.v1.FileList
+	(*Fragment)(nil),            // 36: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
-	7,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
-	10, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
-	8,  // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
-	26, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
-	6,  // 5: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
-	10, // 6: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
-	4,  // 7: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
-	1,  // 8: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	5,  // 9: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	28, // 10: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
-	9,  // 11: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
-	4,  // 12: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
-	4,  // 13: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
-	1,  // 14: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	5,  // 15: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
-	0,  // 16: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	16, // 17: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
-	15, // 18: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	11, // 19: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	28, // 20: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	29, // 21: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
-	16, // 22: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
-	13, // 23: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	12, // 24: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	11, // 25: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	5,  // 26: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	27, // 27: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	30, // 28: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
-	18, // 29: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
-	19, // 30: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	21, // 31: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	24, // 32: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	25, // 33: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	28, // 34: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	28, // 35: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	28, // 36: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	4,  // 37: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
-	4,  // 38: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	31, // 39: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	32, // 40: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	29, // 41: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	33, // 42: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	12, // 43: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	34, // 44: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
-	20, // 45: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
-	4,  // 46: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 47: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	5,  // 48: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	23, // 49: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	16, // 50: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	28, // 51: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	11, // 52: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	22, // 53: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
-	20, // 54: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
-	16, // 55: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
-	35, // 56: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	4,  // 57: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	4,  // 58: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 59: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	17, // 60: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	60, // [60:61] is the sub-list for method output_type
-	59, // [59:60] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	8,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
+	11, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
+	9,  // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
+	27, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
+	7,  // 5: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
+	11, // 6: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
+	4,  // 7: millrace.v1.Attach.crash:type_name -> millrace.v1.Crash
+	5,  // 8: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
+	1,  // 9: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	6,  // 10: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
+	29, // 11: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	10, // 12: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
+	5,  // 13: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
+	5,  // 14: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
+	1,  // 15: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	6,  // 16: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
+	0,  // 17: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	17, // 18: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
+	16, // 19: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	12, // 20: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	29, // 21: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	30, // 22: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	17, // 23: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
+	14, // 24: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	13, // 25: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	12, // 26: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	6,  // 27: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	28, // 28: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	31, // 29: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	19, // 30: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
+	20, // 31: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
+	22, // 32: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	25, // 33: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	26, // 34: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	29, // 35: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	29, // 36: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	29, // 37: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	5,  // 38: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
+	5,  // 39: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
+	32, // 40: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	33, // 41: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	30, // 42: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	34, // 43: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	13, // 44: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	35, // 45: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	21, // 46: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
+	5,  // 47: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 48: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	6,  // 49: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	24, // 50: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	17, // 51: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	29, // 52: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	12, // 53: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	23, // 54: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	21, // 55: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
+	17, // 56: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	36, // 57: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	5,  // 58: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	5,  // 59: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 60: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	18, // 61: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	61, // [61:62] is the sub-list for method output_type
+	60, // [60:61] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }
@@ -3034,7 +3136,7 @@ func file_millrace_v1_session_proto_init() {
 	}
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
-	file_millrace_v1_session_proto_msgTypes[12].OneofWrappers = []any{
+	file_millrace_v1_session_proto_msgTypes[13].OneofWrappers = []any{
 		(*DeadLetter_Record)(nil),
 		(*DeadLetter_BinaryRecord)(nil),
 	}
@@ -3044,7 +3146,7 @@ func file_millrace_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_session_proto_rawDesc), len(file_millrace_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   26,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

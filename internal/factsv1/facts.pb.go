@@ -58,6 +58,7 @@ type Fact struct {
 	//	*Fact_JobRestarted
 	//	*Fact_ReadingSet
 	//	*Fact_SkewSet
+	//	*Fact_RangeCrashed
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -298,6 +299,15 @@ func (x *Fact) GetSkewSet() *SkewSet {
 	return nil
 }
 
+func (x *Fact) GetRangeCrashed() *RangeCrashed {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_RangeCrashed); ok {
+			return x.RangeCrashed
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -390,6 +400,10 @@ type Fact_SkewSet struct {
 	SkewSet *SkewSet `protobuf:"bytes,22,opt,name=skew_set,json=skewSet,oneof"`
 }
 
+type Fact_RangeCrashed struct {
+	RangeCrashed *RangeCrashed `protobuf:"bytes,23,opt,name=range_crashed,json=rangeCrashed,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -433,6 +447,8 @@ func (*Fact_JobRestarted) isFact_Change() {}
 func (*Fact_ReadingSet) isFact_Change() {}
 
 func (*Fact_SkewSet) isFact_Change() {}
+
+func (*Fact_RangeCrashed) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -1484,6 +1500,68 @@ func (x *RangeFailed) GetSpends() bool {
 	return false
 }
 
+// RangeCrashed: a worker crashed while it ran a batch. The batch's next attempt runs alone.
+type RangeCrashed struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Kind  millracev1.LeaseKind   `protobuf:"varint,1,opt,name=kind,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
+	Range *millracev1.Range      `protobuf:"bytes,2,opt,name=range" json:"range,omitempty"`
+	// The batch ran alone already, so the crash counts against its job.
+	Alone         bool `protobuf:"varint,3,opt,name=alone" json:"alone,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeCrashed) Reset() {
+	*x = RangeCrashed{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeCrashed) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeCrashed) ProtoMessage() {}
+
+func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeCrashed.ProtoReflect.Descriptor instead.
+func (*RangeCrashed) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *RangeCrashed) GetKind() millracev1.LeaseKind {
+	if x != nil {
+		return x.Kind
+	}
+	return millracev1.LeaseKind(0)
+}
+
+func (x *RangeCrashed) GetRange() *millracev1.Range {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *RangeCrashed) GetAlone() bool {
+	if x != nil {
+		return x.Alone
+	}
+	return false
+}
+
 // RangeSplit: a failed range was split into several batches.
 type RangeSplit struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1495,7 +1573,7 @@ type RangeSplit struct {
 
 func (x *RangeSplit) Reset() {
 	*x = RangeSplit{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1507,7 +1585,7 @@ func (x *RangeSplit) String() string {
 func (*RangeSplit) ProtoMessage() {}
 
 func (x *RangeSplit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1520,7 +1598,7 @@ func (x *RangeSplit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeSplit.ProtoReflect.Descriptor instead.
 func (*RangeSplit) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{15}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RangeSplit) GetRange() *millracev1.Range {
@@ -1548,7 +1626,7 @@ type RangePacked struct {
 
 func (x *RangePacked) Reset() {
 	*x = RangePacked{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1560,7 +1638,7 @@ func (x *RangePacked) String() string {
 func (*RangePacked) ProtoMessage() {}
 
 func (x *RangePacked) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1573,7 +1651,7 @@ func (x *RangePacked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePacked.ProtoReflect.Descriptor instead.
 func (*RangePacked) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{16}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RangePacked) GetRange() *millracev1.Range {
@@ -1600,7 +1678,7 @@ type ResultRead struct {
 
 func (x *ResultRead) Reset() {
 	*x = ResultRead{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1690,7 @@ func (x *ResultRead) String() string {
 func (*ResultRead) ProtoMessage() {}
 
 func (x *ResultRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1703,7 @@ func (x *ResultRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultRead.ProtoReflect.Descriptor instead.
 func (*ResultRead) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ResultRead) GetRange() *millracev1.Range {
@@ -1654,7 +1732,7 @@ type JobEnded struct {
 
 func (x *JobEnded) Reset() {
 	*x = JobEnded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1666,7 +1744,7 @@ func (x *JobEnded) String() string {
 func (*JobEnded) ProtoMessage() {}
 
 func (x *JobEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1679,7 +1757,7 @@ func (x *JobEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobEnded.ProtoReflect.Descriptor instead.
 func (*JobEnded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *JobEnded) GetAt() int64 {
@@ -1755,7 +1833,7 @@ type Fault struct {
 
 func (x *Fault) Reset() {
 	*x = Fault{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1767,7 +1845,7 @@ func (x *Fault) String() string {
 func (*Fault) ProtoMessage() {}
 
 func (x *Fault) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1780,7 +1858,7 @@ func (x *Fault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fault.ProtoReflect.Descriptor instead.
 func (*Fault) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Fault) GetClass() millracev1.OutcomeClass {
@@ -1859,7 +1937,7 @@ type JobReopened struct {
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1871,7 +1949,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1884,7 +1962,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -1924,7 +2002,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1936,7 +2014,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1949,7 +2027,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -1990,7 +2068,7 @@ type LettersDropped struct {
 
 func (x *LettersDropped) Reset() {
 	*x = LettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2002,7 +2080,7 @@ func (x *LettersDropped) String() string {
 func (*LettersDropped) ProtoMessage() {}
 
 func (x *LettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2015,7 +2093,7 @@ func (x *LettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LettersDropped.ProtoReflect.Descriptor instead.
 func (*LettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *LettersDropped) GetJob() uint64 {
@@ -2036,7 +2114,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2048,7 +2126,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2061,7 +2139,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -2089,7 +2167,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2101,7 +2179,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2114,7 +2192,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -2136,7 +2214,7 @@ type ReadingSet struct {
 
 func (x *ReadingSet) Reset() {
 	*x = ReadingSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2226,7 @@ func (x *ReadingSet) String() string {
 func (*ReadingSet) ProtoMessage() {}
 
 func (x *ReadingSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2239,7 @@ func (x *ReadingSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadingSet.ProtoReflect.Descriptor instead.
 func (*ReadingSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReadingSet) GetAt() int64 {
@@ -2197,7 +2275,7 @@ type SkewSet struct {
 
 func (x *SkewSet) Reset() {
 	*x = SkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2209,7 +2287,7 @@ func (x *SkewSet) String() string {
 func (*SkewSet) ProtoMessage() {}
 
 func (x *SkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2222,7 +2300,7 @@ func (x *SkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkewSet.ProtoReflect.Descriptor instead.
 func (*SkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SkewSet) GetAt() int64 {
@@ -2243,7 +2321,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xcb\v\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\x93\f\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2274,7 +2352,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\rjob_restarted\x18\x14 \x01(\v2\x1f.millrace.facts.v1.JobRestartedH\x00R\fjobRestarted\x12@\n" +
 	"\vreading_set\x18\x15 \x01(\v2\x1d.millrace.facts.v1.ReadingSetH\x00R\n" +
 	"readingSet\x127\n" +
-	"\bskew_set\x18\x16 \x01(\v2\x1a.millrace.facts.v1.SkewSetH\x00R\askewSetB\b\n" +
+	"\bskew_set\x18\x16 \x01(\v2\x1a.millrace.facts.v1.SkewSetH\x00R\askewSet\x12F\n" +
+	"\rrange_crashed\x18\x17 \x01(\v2\x1f.millrace.facts.v1.RangeCrashedH\x00R\frangeCrashedB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"H\n" +
@@ -2360,7 +2439,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
 	"\x05class\x18\x03 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x16\n" +
-	"\x06spends\x18\x05 \x01(\bR\x06spends\"J\n" +
+	"\x06spends\x18\x05 \x01(\bR\x06spends\"z\n" +
+	"\fRangeCrashed\x12*\n" +
+	"\x04kind\x18\x01 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
+	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
+	"\x05alone\x18\x03 \x01(\bR\x05alone\"J\n" +
 	"\n" +
 	"RangeSplit\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x12\n" +
@@ -2426,7 +2509,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                 // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),            // 1: millrace.facts.v1.TermBegan
@@ -2443,32 +2526,33 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*HandedOut)(nil),            // 12: millrace.facts.v1.HandedOut
 	(*RangeDone)(nil),            // 13: millrace.facts.v1.RangeDone
 	(*RangeFailed)(nil),          // 14: millrace.facts.v1.RangeFailed
-	(*RangeSplit)(nil),           // 15: millrace.facts.v1.RangeSplit
-	(*RangePacked)(nil),          // 16: millrace.facts.v1.RangePacked
-	(*ResultRead)(nil),           // 17: millrace.facts.v1.ResultRead
-	(*JobEnded)(nil),             // 18: millrace.facts.v1.JobEnded
-	(*Fault)(nil),                // 19: millrace.facts.v1.Fault
-	(*JobReopened)(nil),          // 20: millrace.facts.v1.JobReopened
-	(*JobRestarted)(nil),         // 21: millrace.facts.v1.JobRestarted
-	(*LettersDropped)(nil),       // 22: millrace.facts.v1.LettersDropped
-	(*JobForgotten)(nil),         // 23: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),          // 24: millrace.facts.v1.KeysDropped
-	(*ReadingSet)(nil),           // 25: millrace.facts.v1.ReadingSet
-	(*SkewSet)(nil),              // 26: millrace.facts.v1.SkewSet
-	nil,                          // 27: millrace.facts.v1.Settings.LabelsEntry
-	(*durationpb.Duration)(nil),  // 28: google.protobuf.Duration
-	(*millracev1.Limits)(nil),    // 29: millrace.v1.Limits
-	(*millracev1.Range)(nil),     // 30: millrace.v1.Range
-	(millracev1.LeaseKind)(0),    // 31: millrace.v1.LeaseKind
-	(*millracev1.Output)(nil),    // 32: millrace.v1.Output
-	(*millracev1.Counters)(nil),  // 33: millrace.v1.Counters
-	(*millracev1.Failure)(nil),   // 34: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),  // 35: millrace.v1.SlotTime
-	(*millracev1.Plan)(nil),      // 36: millrace.v1.Plan
-	(*millracev1.Fence)(nil),     // 37: millrace.v1.Fence
-	(millracev1.OutcomeClass)(0), // 38: millrace.v1.OutcomeClass
-	(millracev1.JobState)(0),     // 39: millrace.v1.JobState
-	(*millracev1.Split)(nil),     // 40: millrace.v1.Split
+	(*RangeCrashed)(nil),         // 15: millrace.facts.v1.RangeCrashed
+	(*RangeSplit)(nil),           // 16: millrace.facts.v1.RangeSplit
+	(*RangePacked)(nil),          // 17: millrace.facts.v1.RangePacked
+	(*ResultRead)(nil),           // 18: millrace.facts.v1.ResultRead
+	(*JobEnded)(nil),             // 19: millrace.facts.v1.JobEnded
+	(*Fault)(nil),                // 20: millrace.facts.v1.Fault
+	(*JobReopened)(nil),          // 21: millrace.facts.v1.JobReopened
+	(*JobRestarted)(nil),         // 22: millrace.facts.v1.JobRestarted
+	(*LettersDropped)(nil),       // 23: millrace.facts.v1.LettersDropped
+	(*JobForgotten)(nil),         // 24: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),          // 25: millrace.facts.v1.KeysDropped
+	(*ReadingSet)(nil),           // 26: millrace.facts.v1.ReadingSet
+	(*SkewSet)(nil),              // 27: millrace.facts.v1.SkewSet
+	nil,                          // 28: millrace.facts.v1.Settings.LabelsEntry
+	(*durationpb.Duration)(nil),  // 29: google.protobuf.Duration
+	(*millracev1.Limits)(nil),    // 30: millrace.v1.Limits
+	(*millracev1.Range)(nil),     // 31: millrace.v1.Range
+	(millracev1.LeaseKind)(0),    // 32: millrace.v1.LeaseKind
+	(*millracev1.Output)(nil),    // 33: millrace.v1.Output
+	(*millracev1.Counters)(nil),  // 34: millrace.v1.Counters
+	(*millracev1.Failure)(nil),   // 35: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),  // 36: millrace.v1.SlotTime
+	(*millracev1.Plan)(nil),      // 37: millrace.v1.Plan
+	(*millracev1.Fence)(nil),     // 38: millrace.v1.Fence
+	(millracev1.OutcomeClass)(0), // 39: millrace.v1.OutcomeClass
+	(millracev1.JobState)(0),     // 40: millrace.v1.JobState
+	(*millracev1.Split)(nil),     // 41: millrace.v1.Split
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -2480,58 +2564,61 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	12, // 6: millrace.facts.v1.Fact.handed_out:type_name -> millrace.facts.v1.HandedOut
 	13, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
 	14, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
-	16, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
-	17, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
-	18, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	23, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	24, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	17, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
+	18, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
+	19, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
+	24, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	25, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
 	10, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
-	15, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	22, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
-	20, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	16, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
+	23, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
+	21, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	5,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	21, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	25, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
-	26, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
-	7,  // 22: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
-	28, // 23: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
-	29, // 24: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
-	8,  // 25: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
-	28, // 26: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
-	27, // 27: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
-	9,  // 28: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
-	30, // 29: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
-	31, // 30: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	30, // 31: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	32, // 32: millrace.facts.v1.RangeDone.output:type_name -> millrace.v1.Output
-	33, // 33: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	28, // 34: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	34, // 35: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	32, // 36: millrace.facts.v1.RangeDone.letters:type_name -> millrace.v1.Output
-	35, // 37: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
-	36, // 38: millrace.facts.v1.RangeDone.plan:type_name -> millrace.v1.Plan
-	37, // 39: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.v1.Fence
-	30, // 40: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	38, // 41: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	34, // 42: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	30, // 43: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	30, // 44: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	30, // 45: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	39, // 46: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	19, // 47: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	35, // 48: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	38, // 49: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	34, // 50: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	31, // 51: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	30, // 52: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	40, // 53: millrace.facts.v1.Fault.inputs:type_name -> millrace.v1.Split
-	34, // 54: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	35, // 55: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	56, // [56:56] is the sub-list for method output_type
-	56, // [56:56] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	22, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	26, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
+	27, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
+	15, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
+	7,  // 23: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
+	29, // 24: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
+	30, // 25: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
+	8,  // 26: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
+	29, // 27: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
+	28, // 28: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
+	9,  // 29: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
+	31, // 30: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
+	32, // 31: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	31, // 32: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	33, // 33: millrace.facts.v1.RangeDone.output:type_name -> millrace.v1.Output
+	34, // 34: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	29, // 35: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	35, // 36: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
+	33, // 37: millrace.facts.v1.RangeDone.letters:type_name -> millrace.v1.Output
+	36, // 38: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
+	37, // 39: millrace.facts.v1.RangeDone.plan:type_name -> millrace.v1.Plan
+	38, // 40: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.v1.Fence
+	31, // 41: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	39, // 42: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	35, // 43: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	32, // 44: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	31, // 45: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	31, // 46: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	31, // 47: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	31, // 48: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	40, // 49: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	20, // 50: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	36, // 51: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	39, // 52: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	35, // 53: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	32, // 54: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	31, // 55: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	41, // 56: millrace.facts.v1.Fault.inputs:type_name -> millrace.v1.Split
+	35, // 57: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	36, // 58: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	59, // [59:59] is the sub-list for method output_type
+	59, // [59:59] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -2562,6 +2649,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_JobRestarted)(nil),
 		(*Fact_ReadingSet)(nil),
 		(*Fact_SkewSet)(nil),
+		(*Fact_RangeCrashed)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2569,7 +2657,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

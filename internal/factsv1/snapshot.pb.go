@@ -368,6 +368,7 @@ type Job struct {
 	Time        *millracev1.SlotTime `protobuf:"bytes,18,opt,name=time" json:"time,omitempty"`
 	Read        int64                `protobuf:"varint,19,opt,name=read" json:"read,omitempty"`
 	ReadOutputs int64                `protobuf:"varint,20,opt,name=read_outputs,json=readOutputs" json:"read_outputs,omitempty"`
+	Crashes     uint32               `protobuf:"varint,38,opt,name=crashes" json:"crashes,omitempty"`
 	// Bad records.
 	Skips        []*millracev1.Failure `protobuf:"bytes,21,rep,name=skips" json:"skips,omitempty"`
 	Breaks       []*millracev1.Failure `protobuf:"bytes,22,rep,name=breaks" json:"breaks,omitempty"`
@@ -558,6 +559,13 @@ func (x *Job) GetRead() int64 {
 func (x *Job) GetReadOutputs() int64 {
 	if x != nil {
 		return x.ReadOutputs
+	}
+	return 0
+}
+
+func (x *Job) GetCrashes() uint32 {
+	if x != nil {
+		return x.Crashes
 	}
 	return 0
 }
@@ -1113,6 +1121,7 @@ type FailedRange struct {
 	Reported      []*millracev1.Fence     `protobuf:"bytes,4,rep,name=reported" json:"reported,omitempty"`
 	Class         millracev1.OutcomeClass `protobuf:"varint,5,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
 	Detail        *millracev1.Failure     `protobuf:"bytes,6,opt,name=detail" json:"detail,omitempty"`
+	Isolated      bool                    `protobuf:"varint,7,opt,name=isolated" json:"isolated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1189,6 +1198,13 @@ func (x *FailedRange) GetDetail() *millracev1.Failure {
 	return nil
 }
 
+func (x *FailedRange) GetIsolated() bool {
+	if x != nil {
+		return x.Isolated
+	}
+	return false
+}
+
 var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
@@ -1219,7 +1235,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\ttemporary\x18\x06 \x01(\bR\ttemporary\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xf0\t\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\x8a\n" +
+	"\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
@@ -1241,7 +1258,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\aretries\x18\x11 \x01(\x03R\aretries\x12)\n" +
 	"\x04time\x18\x12 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x12\n" +
 	"\x04read\x18\x13 \x01(\x03R\x04read\x12!\n" +
-	"\fread_outputs\x18\x14 \x01(\x03R\vreadOutputs\x12*\n" +
+	"\fread_outputs\x18\x14 \x01(\x03R\vreadOutputs\x12\x18\n" +
+	"\acrashes\x18& \x01(\rR\acrashes\x12*\n" +
 	"\x05skips\x18\x15 \x03(\v2\x14.millrace.v1.FailureR\x05skips\x12,\n" +
 	"\x06breaks\x18\x16 \x03(\v2\x14.millrace.v1.FailureR\x06breaks\x122\n" +
 	"\aletters\x18\x17 \x01(\v2\x18.millrace.facts.v1.StageR\aletters\x12#\n" +
@@ -1302,14 +1320,15 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
 	"\n" +
 	"has_output\x18\x02 \x03(\bR\thasOutput\x12-\n" +
-	"\aoutputs\x18\x03 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"\xd6\x01\n" +
+	"\aoutputs\x18\x03 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"\xf2\x01\n" +
 	"\vFailedRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\x12\x14\n" +
 	"\x05spent\x18\x03 \x01(\rR\x05spent\x12.\n" +
 	"\breported\x18\x04 \x03(\v2\x12.millrace.v1.FenceR\breported\x12/\n" +
 	"\x05class\x18\x05 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
-	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detailB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
+	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x1a\n" +
+	"\bisolated\x18\a \x01(\bR\bisolatedB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (
 	file_millrace_facts_v1_snapshot_proto_rawDescOnce sync.Once

@@ -81,3 +81,7 @@ func (c *checker) namedOutputs(spec *pb.JobSpec) {
 		c.exclusive("keep one, because each named output file comes from exactly one input file", other, presence{"sink.files.name", true})
 	}
 }
+
+// NotParquet is the error of a job that has options for Parquet, but writes another format.
+const NotParquet = "--compression and --row-group-size are for Parquet output (-o out.parquet, or --output-format parquet). " +
+	"To compress text, end the output's name in .gz or .zst. The input's compression is detected, or set with --input-compression"

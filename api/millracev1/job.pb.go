@@ -314,6 +314,67 @@ func (Exchange) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
 }
 
+// The compression inside a Parquet file.
+type ParquetCodec int32
+
+const (
+	// Snappy.
+	ParquetCodec_PARQUET_CODEC_UNSPECIFIED ParquetCodec = 0
+	// Not compressed.
+	ParquetCodec_PARQUET_CODEC_NONE ParquetCodec = 1
+	// Snappy, which is the fastest to write.
+	ParquetCodec_PARQUET_CODEC_SNAPPY ParquetCodec = 2
+	// Zstandard, which gives smaller files.
+	ParquetCodec_PARQUET_CODEC_ZSTD ParquetCodec = 3
+	// gzip.
+	ParquetCodec_PARQUET_CODEC_GZIP ParquetCodec = 4
+)
+
+// Enum value maps for ParquetCodec.
+var (
+	ParquetCodec_name = map[int32]string{
+		0: "PARQUET_CODEC_UNSPECIFIED",
+		1: "PARQUET_CODEC_NONE",
+		2: "PARQUET_CODEC_SNAPPY",
+		3: "PARQUET_CODEC_ZSTD",
+		4: "PARQUET_CODEC_GZIP",
+	}
+	ParquetCodec_value = map[string]int32{
+		"PARQUET_CODEC_UNSPECIFIED": 0,
+		"PARQUET_CODEC_NONE":        1,
+		"PARQUET_CODEC_SNAPPY":      2,
+		"PARQUET_CODEC_ZSTD":        3,
+		"PARQUET_CODEC_GZIP":        4,
+	}
+)
+
+func (x ParquetCodec) Enum() *ParquetCodec {
+	p := new(ParquetCodec)
+	*p = x
+	return p
+}
+
+func (x ParquetCodec) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ParquetCodec) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_job_proto_enumTypes[5].Descriptor()
+}
+
+func (ParquetCodec) Type() protoreflect.EnumType {
+	return &file_millrace_v1_job_proto_enumTypes[5]
+}
+
+func (x ParquetCodec) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ParquetCodec.Descriptor instead.
+func (ParquetCodec) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
+}
+
 // A job: its source, its stages and its sink. A job file has the same fields.
 type JobSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1545,7 +1606,9 @@ type Sink struct {
 	// A PostgreSQL table.
 	Postgres *PostgresSink `protobuf:"bytes,4,opt,name=postgres,proto3" json:"postgres,omitempty"`
 	// A receiver of alerts.
-	Webhook       *Webhook `protobuf:"bytes,5,opt,name=webhook,proto3" json:"webhook,omitempty"`
+	Webhook *Webhook `protobuf:"bytes,5,opt,name=webhook,proto3" json:"webhook,omitempty"`
+	// How Parquet is written.
+	Parquet       *ParquetOptions `protobuf:"bytes,6,opt,name=parquet,proto3" json:"parquet,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1615,6 +1678,68 @@ func (x *Sink) GetWebhook() *Webhook {
 	return nil
 }
 
+func (x *Sink) GetParquet() *ParquetOptions {
+	if x != nil {
+		return x.Parquet
+	}
+	return nil
+}
+
+// How Parquet files are written.
+type ParquetOptions struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The compression of the columns. Default: snappy.
+	Compression ParquetCodec `protobuf:"varint,1,opt,name=compression,proto3,enum=millrace.v1.ParquetCodec" json:"compression,omitempty"`
+	// The most rows in a row group. Default: 122880, or fewer if they exceed 32 MiB.
+	RowGroupSize  uint32 `protobuf:"varint,2,opt,name=row_group_size,json=rowGroupSize,proto3" json:"row_group_size,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ParquetOptions) Reset() {
+	*x = ParquetOptions{}
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ParquetOptions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ParquetOptions) ProtoMessage() {}
+
+func (x *ParquetOptions) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ParquetOptions.ProtoReflect.Descriptor instead.
+func (*ParquetOptions) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ParquetOptions) GetCompression() ParquetCodec {
+	if x != nil {
+		return x.Compression
+	}
+	return ParquetCodec_PARQUET_CODEC_UNSPECIFIED
+}
+
+func (x *ParquetOptions) GetRowGroupSize() uint32 {
+	if x != nil {
+		return x.RowGroupSize
+	}
+	return 0
+}
+
 // A webhook gets a JSON request when an alert starts or ends. An alert lasts while consecutive
 // windows have a row with its key.
 type Webhook struct {
@@ -1633,7 +1758,7 @@ type Webhook struct {
 
 func (x *Webhook) Reset() {
 	*x = Webhook{}
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1645,7 +1770,7 @@ func (x *Webhook) String() string {
 func (*Webhook) ProtoMessage() {}
 
 func (x *Webhook) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1658,7 +1783,7 @@ func (x *Webhook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Webhook.ProtoReflect.Descriptor instead.
 func (*Webhook) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Webhook) GetUrl() string {
@@ -1704,7 +1829,7 @@ type PostgresSink struct {
 
 func (x *PostgresSink) Reset() {
 	*x = PostgresSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1716,7 +1841,7 @@ func (x *PostgresSink) String() string {
 func (*PostgresSink) ProtoMessage() {}
 
 func (x *PostgresSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1729,7 +1854,7 @@ func (x *PostgresSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostgresSink.ProtoReflect.Descriptor instead.
 func (*PostgresSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PostgresSink) GetUrl() string {
@@ -1774,7 +1899,7 @@ type FileSink struct {
 
 func (x *FileSink) Reset() {
 	*x = FileSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1786,7 +1911,7 @@ func (x *FileSink) String() string {
 func (*FileSink) ProtoMessage() {}
 
 func (x *FileSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1799,7 +1924,7 @@ func (x *FileSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileSink.ProtoReflect.Descriptor instead.
 func (*FileSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FileSink) GetFolder() string {
@@ -1864,7 +1989,7 @@ type Batching struct {
 
 func (x *Batching) Reset() {
 	*x = Batching{}
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1876,7 +2001,7 @@ func (x *Batching) String() string {
 func (*Batching) ProtoMessage() {}
 
 func (x *Batching) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1889,7 +2014,7 @@ func (x *Batching) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batching.ProtoReflect.Descriptor instead.
 func (*Batching) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Batching) GetBatches() uint64 {
@@ -1949,7 +2074,7 @@ type Limits struct {
 
 func (x *Limits) Reset() {
 	*x = Limits{}
-	mi := &file_millrace_v1_job_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1961,7 +2086,7 @@ func (x *Limits) String() string {
 func (*Limits) ProtoMessage() {}
 
 func (x *Limits) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1974,7 +2099,7 @@ func (x *Limits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Limits.ProtoReflect.Descriptor instead.
 func (*Limits) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Limits) GetMaxConcurrency() uint32 {
@@ -2165,13 +2290,17 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03env\x18\x06 \x03(\v2$.millrace.v1.CommandOptions.EnvEntryR\x03env\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf1\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa8\x02\n" +
 	"\x04Sink\x12+\n" +
 	"\x05files\x18\x01 \x01(\v2\x15.millrace.v1.FileSinkR\x05files\x12+\n" +
 	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12(\n" +
 	"\x05kafka\x18\x03 \x01(\v2\x12.millrace.v1.KafkaR\x05kafka\x125\n" +
 	"\bpostgres\x18\x04 \x01(\v2\x19.millrace.v1.PostgresSinkR\bpostgres\x12.\n" +
-	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookR\awebhook\"\x8f\x01\n" +
+	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookR\awebhook\x125\n" +
+	"\aparquet\x18\x06 \x01(\v2\x1b.millrace.v1.ParquetOptionsR\aparquet\"s\n" +
+	"\x0eParquetOptions\x12;\n" +
+	"\vcompression\x18\x01 \x01(\x0e2\x19.millrace.v1.ParquetCodecR\vcompression\x12$\n" +
+	"\x0erow_group_size\x18\x02 \x01(\rR\frowGroupSize\"\x8f\x01\n" +
 	"\aWebhook\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x10\n" +
 	"\x03key\x18\x02 \x03(\tR\x03key\x12-\n" +
@@ -2229,7 +2358,13 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x14EXCHANGE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10EXCHANGE_FORWARD\x10\x01\x12\x14\n" +
 	"\x10EXCHANGE_COLLECT\x10\x02\x12\x11\n" +
-	"\rEXCHANGE_SORT\x10\x03B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\rEXCHANGE_SORT\x10\x03*\x8f\x01\n" +
+	"\fParquetCodec\x12\x1d\n" +
+	"\x19PARQUET_CODEC_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12PARQUET_CODEC_NONE\x10\x01\x12\x18\n" +
+	"\x14PARQUET_CODEC_SNAPPY\x10\x02\x12\x16\n" +
+	"\x12PARQUET_CODEC_ZSTD\x10\x03\x12\x16\n" +
+	"\x12PARQUET_CODEC_GZIP\x10\x04B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_job_proto_rawDescOnce sync.Once
@@ -2243,81 +2378,85 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_job_proto_rawDescData
 }
 
-var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_millrace_v1_job_proto_goTypes = []any{
 	(Gap)(0),                    // 0: millrace.v1.Gap
 	(Results)(0),                // 1: millrace.v1.Results
 	(Format)(0),                 // 2: millrace.v1.Format
 	(Compression)(0),            // 3: millrace.v1.Compression
 	(Exchange)(0),               // 4: millrace.v1.Exchange
-	(*JobSpec)(nil),             // 5: millrace.v1.JobSpec
-	(*Follow)(nil),              // 6: millrace.v1.Follow
-	(*Source)(nil),              // 7: millrace.v1.Source
-	(*Kafka)(nil),               // 8: millrace.v1.Kafka
-	(*IntegerRange)(nil),        // 9: millrace.v1.IntegerRange
-	(*Csv)(nil),                 // 10: millrace.v1.Csv
-	(*Stage)(nil),               // 11: millrace.v1.Stage
-	(*Repeat)(nil),              // 12: millrace.v1.Repeat
-	(*PythonOptions)(nil),       // 13: millrace.v1.PythonOptions
-	(*CommandOptions)(nil),      // 14: millrace.v1.CommandOptions
-	(*Sink)(nil),                // 15: millrace.v1.Sink
-	(*Webhook)(nil),             // 16: millrace.v1.Webhook
-	(*PostgresSink)(nil),        // 17: millrace.v1.PostgresSink
-	(*FileSink)(nil),            // 18: millrace.v1.FileSink
-	(*Batching)(nil),            // 19: millrace.v1.Batching
-	(*Limits)(nil),              // 20: millrace.v1.Limits
-	nil,                         // 21: millrace.v1.JobSpec.LabelsEntry
-	nil,                         // 22: millrace.v1.JobSpec.TablesEntry
-	nil,                         // 23: millrace.v1.JobSpec.TableOptionsEntry
-	nil,                         // 24: millrace.v1.CommandOptions.EnvEntry
-	(*durationpb.Duration)(nil), // 25: google.protobuf.Duration
+	(ParquetCodec)(0),           // 5: millrace.v1.ParquetCodec
+	(*JobSpec)(nil),             // 6: millrace.v1.JobSpec
+	(*Follow)(nil),              // 7: millrace.v1.Follow
+	(*Source)(nil),              // 8: millrace.v1.Source
+	(*Kafka)(nil),               // 9: millrace.v1.Kafka
+	(*IntegerRange)(nil),        // 10: millrace.v1.IntegerRange
+	(*Csv)(nil),                 // 11: millrace.v1.Csv
+	(*Stage)(nil),               // 12: millrace.v1.Stage
+	(*Repeat)(nil),              // 13: millrace.v1.Repeat
+	(*PythonOptions)(nil),       // 14: millrace.v1.PythonOptions
+	(*CommandOptions)(nil),      // 15: millrace.v1.CommandOptions
+	(*Sink)(nil),                // 16: millrace.v1.Sink
+	(*ParquetOptions)(nil),      // 17: millrace.v1.ParquetOptions
+	(*Webhook)(nil),             // 18: millrace.v1.Webhook
+	(*PostgresSink)(nil),        // 19: millrace.v1.PostgresSink
+	(*FileSink)(nil),            // 20: millrace.v1.FileSink
+	(*Batching)(nil),            // 21: millrace.v1.Batching
+	(*Limits)(nil),              // 22: millrace.v1.Limits
+	nil,                         // 23: millrace.v1.JobSpec.LabelsEntry
+	nil,                         // 24: millrace.v1.JobSpec.TablesEntry
+	nil,                         // 25: millrace.v1.JobSpec.TableOptionsEntry
+	nil,                         // 26: millrace.v1.CommandOptions.EnvEntry
+	(*durationpb.Duration)(nil), // 27: google.protobuf.Duration
 }
 var file_millrace_v1_job_proto_depIdxs = []int32{
-	7,  // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
-	11, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
-	15, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
-	19, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	25, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
-	20, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
-	21, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
-	6,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
-	22, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
-	23, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
-	25, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	25, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	25, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	8,  // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
+	12, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
+	16, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
+	21, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
+	27, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	22, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
+	23, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
+	7,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
+	24, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
+	25, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
+	27, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	27, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	27, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
 	1,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
 	0,  // 14: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
-	9,  // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
+	10, // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
 	2,  // 16: millrace.v1.Source.format:type_name -> millrace.v1.Format
 	3,  // 17: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
-	10, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
-	8,  // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
-	12, // 20: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
+	11, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
+	9,  // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
+	13, // 20: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
 	4,  // 21: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
-	14, // 22: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
-	13, // 23: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	11, // 24: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
+	15, // 22: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
+	14, // 23: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
+	12, // 24: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
 	2,  // 25: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
 	2,  // 26: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	24, // 27: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	18, // 28: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	26, // 27: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	20, // 28: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
 	2,  // 29: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	8,  // 30: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	17, // 31: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	16, // 32: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	25, // 33: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	25, // 34: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	25, // 35: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	25, // 36: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	25, // 37: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	7,  // 38: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	39, // [39:39] is the sub-list for method output_type
-	39, // [39:39] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	9,  // 30: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	19, // 31: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	18, // 32: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	17, // 33: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
+	5,  // 34: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
+	27, // 35: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	27, // 36: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	27, // 37: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	27, // 38: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	27, // 39: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	8,  // 40: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	41, // [41:41] is the sub-list for method output_type
+	41, // [41:41] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }
@@ -2340,8 +2479,8 @@ func file_millrace_v1_job_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_proto_rawDesc), len(file_millrace_v1_job_proto_rawDesc)),
-			NumEnums:      5,
-			NumMessages:   20,
+			NumEnums:      6,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

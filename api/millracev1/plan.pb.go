@@ -3008,7 +3008,9 @@ type EncodeStep struct {
 	// Begin CSV with a header line.
 	Header bool `protobuf:"varint,2,opt,name=header,proto3" json:"header,omitempty"`
 	// Start a new file whenever the value of one of these columns changes, and leave the columns out.
-	PartitionBy   []string `protobuf:"bytes,3,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
+	PartitionBy []string `protobuf:"bytes,3,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
+	// How Parquet is written.
+	Parquet       *ParquetOptions `protobuf:"bytes,4,opt,name=parquet,proto3" json:"parquet,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3060,6 +3062,13 @@ func (x *EncodeStep) GetHeader() bool {
 func (x *EncodeStep) GetPartitionBy() []string {
 	if x != nil {
 		return x.PartitionBy
+	}
+	return nil
+}
+
+func (x *EncodeStep) GetParquet() *ParquetOptions {
+	if x != nil {
+		return x.Parquet
 	}
 	return nil
 }
@@ -3288,12 +3297,13 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\aprogram\x18\x02 \x01(\bR\aprogram\x12\x18\n" +
 	"\amembers\x18\x03 \x03(\tR\amembers\"\x1e\n" +
 	"\bPairStep\x12\x12\n" +
-	"\x04join\x18\x01 \x01(\bR\x04join\"t\n" +
+	"\x04join\x18\x01 \x01(\bR\x04join\"\xab\x01\n" +
 	"\n" +
 	"EncodeStep\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12\x16\n" +
 	"\x06header\x18\x02 \x01(\bR\x06header\x12!\n" +
-	"\fpartition_by\x18\x03 \x03(\tR\vpartitionBy*M\n" +
+	"\fpartition_by\x18\x03 \x03(\tR\vpartitionBy\x125\n" +
+	"\aparquet\x18\x04 \x01(\v2\x1b.millrace.v1.ParquetOptionsR\aparquet*M\n" +
 	"\x04Unit\x12\x14\n" +
 	"\x10UNIT_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -3393,6 +3403,7 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(*Source)(nil),         // 38: millrace.v1.Source
 	(*CommandOptions)(nil), // 39: millrace.v1.CommandOptions
 	(*PythonOptions)(nil),  // 40: millrace.v1.PythonOptions
+	(*ParquetOptions)(nil), // 41: millrace.v1.ParquetOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
@@ -3455,11 +3466,12 @@ var file_millrace_v1_plan_proto_depIdxs = []int32{
 	10, // 57: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
 	10, // 58: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
 	35, // 59: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	60, // [60:60] is the sub-list for method output_type
-	60, // [60:60] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	41, // 60: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	61, // [61:61] is the sub-list for method output_type
+	61, // [61:61] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }

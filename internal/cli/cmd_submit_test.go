@@ -142,7 +142,7 @@ func TestSubmitTakesSmallInputAlong(t *testing.T) {
 		strings.Repeat("x\n", 1<<20):  {"-"},
 		"":                            {"-"},
 		"PAR1\x00\x00":                {"-"},
-		strings.Repeat("y\n", 10_000): {"--compression", "gzip", "-"},
+		strings.Repeat("y\n", 10_000): {"--input-compression", "gzip", "-"},
 	} {
 		got := c.askWith(stdin, append([]string{"submit", "--command", "cat"}, args...)...)
 		c.want(got, 2, "", "can't send standard input", "--upload", "millrace run")

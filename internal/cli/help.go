@@ -27,8 +27,8 @@ const otherLimits = "limits.*"
 // runGroups are the sections of flags in `run --help`. The most commonly used sections come first.
 var runGroups = []flagGroup{
 	{"Process the input", append(jobflags.Processors, "table", "table-option")},
-	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single"}},
-	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
+	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single", "compression", "row-group-size"}},
+	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "input-compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "store", "key"}},
 	{"Inspect the job", []string{"explain", "stats", "events", "quiet", "name", "help"}},
 	{"Run a program (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},

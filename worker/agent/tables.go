@@ -83,7 +83,7 @@ func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *pb.Table
 	quiet.Read, quiet.Skip, quiet.Reads = func(int64, int64) {}, source.BadInTable(t), nil
 	if in.Format == pb.Format_FORMAT_LINES {
 		var text bytes.Buffer
-		err := format.Encode(ctx, &quiet, in, in.Format, false, &text)
+		err := format.Encode(ctx, &quiet, in, in.Format, format.EncoderOptions{}, &text)
 		open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(text.Bytes())), nil }
 		in.Parts = []processor.Part{{Offset: -1, Open: open}}
 		return in, err

@@ -78,7 +78,7 @@ func TestFlagsMeanJobs(t *testing.T) {
 		want string
 	}{
 		{sql, "", query},
-		{sql, "--format csv --compression zstd", strings.Replace(query, "]}", "], format: csv, compression: zstd}", 1)},
+		{sql, "--format csv --input-compression zstd", strings.Replace(query, "]}", "], format: csv, compression: zstd}", 1)},
 		{sql, `--csv-delimiter \t --csv-quote= --csv-escape \ --csv-header`,
 			strings.Replace(query, "]}", `], csv: {delimiter: "\t", quote: "", escape: "\\", header: true}}`, 1)},
 		{sql, `--csv-delimiter || --csv-null NA --csv-null \N --csv-null-padding --csv-decimal , --csv-thousands .`,

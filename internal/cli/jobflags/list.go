@@ -73,7 +73,7 @@ func (f *Flags) processors() {
 
 func (f *Flags) source() {
 	f.field("format", "source.format", "the input format (detected by default)")
-	f.field("compression", "source.compression", "the input compression (detected by default)")
+	f.field("input-compression", "source.compression", "the input compression (detected by default)")
 	f.text("record-start", "source.record_start", "regexp", "read records of several lines; each begins with a line that matches, such as '^>'")
 	f.csv()
 	f.text("types", "source.types", "'name TYPE, …'", "override the detected column types, such as 'zip VARCHAR'")
@@ -122,6 +122,8 @@ func (f *Flags) sink() {
 	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
 	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file per input file, named with {dir}, {name}, {stem} and {ext}")
 	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", parseList)
+	f.field("compression", "sink.parquet.compression", "the compression of Parquet output (default snappy)")
+	f.field("row-group-size", "sink.parquet.row_group_size", "the most rows in a row group of Parquet output (default 122880)")
 }
 
 func (f *Flags) batching() {

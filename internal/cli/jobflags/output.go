@@ -45,12 +45,14 @@ func (f *Flags) resolveOutput(job *Job) error {
 	case len(to.GetPartitionBy()) > 0:
 		return errors.New("--partition-by writes many files, so --output must be a folder, such as out/")
 	case path == Stdout:
-		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat()}
+		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat(), Parquet: spec.GetSink().GetParquet()}
 	case spec.GetFollow() != nil:
 		return fmt.Errorf("a stream never ends, so it can't finish the file %s: use a folder (-o out/), or redirect standard output", path)
 	default:
 		job.OutputFile, job.Overwrite = path, f.anyGiven("overwrite") && to.GetOverwrite()
-		spec.Sink = nil
+		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil {
+			spec.Sink = nil
+		}
 	}
 	return nil
 }

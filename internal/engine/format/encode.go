@@ -32,6 +32,13 @@ type EncoderOptions struct {
 	ArrowFile bool
 	// Threads is how many row groups of Parquet are encoded in the background at a time.
 	Threads int
+	// Parquet has the compression and the size of row groups; nil for the defaults.
+	Parquet *pb.ParquetOptions
+}
+
+// OptionsOf returns the options of a step.
+func OptionsOf(step *pb.EncodeStep) EncoderOptions {
+	return EncoderOptions{Header: step.GetHeader(), Parquet: step.GetParquet()}
 }
 
 // NewEncoder makes an encoder for records of one schema: CSV, JSON lines, PARQUET, ARROW or LINES
@@ -53,7 +60,7 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 	case pb.Format_FORMAT_LINES:
 		return &rowEncoder{w: w, row: lineRow}, nil
 	case pb.Format_FORMAT_PARQUET:
-		return newParquetEncoder(w, schema, o.Threads), nil
+		return newParquetEncoder(w, schema, o), nil
 	case pb.Format_FORMAT_ARROW:
 		if o.ArrowFile {
 			return ipc.NewFileWriter(w, ipc.WithSchema(schema))

@@ -19,14 +19,28 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 	"github.com/klauspost/compress/s2"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// A row group ends when it has rowGroupRows rows or rowGroupBytes of uncompressed data.
+// Unless the job sets a size, a row group ends when it has rowGroupRows rows or rowGroupBytes of
+// uncompressed data.
 const (
 	rowGroupRows  = 122_880
 	rowGroupBytes = 32 << 20
 )
+
+// largestRowGroup ends a row group before it has the rows that the job asks for. It is in bytes of memory.
+const largestRowGroup = 1 << 30
+
+// codecs are Arrow's names of the compressions.
+var codecs = map[pb.ParquetCodec]compress.Compression{
+	pb.ParquetCodec_PARQUET_CODEC_UNSPECIFIED: compress.Codecs.Snappy,
+	pb.ParquetCodec_PARQUET_CODEC_NONE:        compress.Codecs.Uncompressed,
+	pb.ParquetCodec_PARQUET_CODEC_SNAPPY:      compress.Codecs.Snappy,
+	pb.ParquetCodec_PARQUET_CODEC_ZSTD:        compress.Codecs.Zstd,
+	pb.ParquetCodec_PARQUET_CODEC_GZIP:        compress.Codecs.Gzip,
+}
 
 // dictionaryBytes limits a column's dictionary in a row group. Hashing pays only where few values
 // repeat: with 64 KiB, mixed columns are written twice as fast as with the usual 1 MiB.
@@ -59,10 +73,13 @@ const parquetMagic = "PAR1"
 // Arrow's writer has one thread. To use several, each row group is encoded as a file of its own
 // in memory, and these files are joined.
 type parquetEncoder struct {
-	w       io.Writer
-	schema  *arrow.Schema
-	asText  []bool
-	threads int
+	w        io.Writer
+	schema   *arrow.Schema
+	asText   []bool
+	threads  int
+	codec    compress.Compression
+	maxRows  int64  // of a row group
+	maxBytes uint64 // of a row group, in memory
 
 	batches  []arrow.RecordBatch // of the next row group
 	rows     int64               // in batches
@@ -72,8 +89,15 @@ type parquetEncoder struct {
 	written  int64                  // bytes
 }
 
-func newParquetEncoder(w io.Writer, schema *arrow.Schema, threads int) *parquetEncoder {
-	e := &parquetEncoder{w: w, asText: make([]bool, schema.NumFields()), threads: threads}
+func newParquetEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *parquetEncoder {
+	e := &parquetEncoder{
+		w: w, asText: make([]bool, schema.NumFields()), threads: o.Threads,
+		codec: codecs[o.Parquet.GetCompression()], maxRows: rowGroupRows, maxBytes: rowGroupBytes,
+	}
+	if rows := int64(o.Parquet.GetRowGroupSize()); rows > 0 {
+		e.maxRows, e.maxBytes = rows, largestRowGroup
+		e.threads = min(e.threads, int(8*rowGroupRows/rows)) // each holds a row group in memory
+	}
 	fields := schema.Fields()
 	for k, name := range Distinct(schema) {
 		fields[k].Name = name
@@ -100,21 +124,28 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 		}
 		defer columns[k].Release()
 	}
-	if e.rows > 0 && (e.rows+batch.NumRows() > rowGroupRows || e.bytes > rowGroupBytes) {
-		e.startRowGroup()
-	}
-	e.batches = append(e.batches, array.NewRecordBatch(e.schema, columns, batch.NumRows()))
-	e.rows += batch.NumRows()
+	stored := array.NewRecordBatch(e.schema, columns, batch.NumRows())
+	defer stored.Release()
+	rowBytes := uint64(0)
 	for _, col := range columns {
-		e.bytes += max(col.Data().SizeInBytes(), 1<<10) // small arrays cost more than their data
+		rowBytes += max(col.Data().SizeInBytes(), 1<<10)/uint64(col.Len()) + 1 // small arrays cost more than their data
 	}
-	return e.drain(e.threads)
+	for from := int64(0); from < stored.NumRows() && err == nil; {
+		if e.rows == e.maxRows || e.bytes > e.maxBytes {
+			e.startRowGroup()
+		}
+		rows := min(stored.NumRows()-from, e.maxRows-e.rows)
+		e.batches = append(e.batches, stored.NewSlice(from, from+rows))
+		e.rows, e.bytes, from = e.rows+rows, e.bytes+uint64(rows)*rowBytes, from+rows
+		err = e.drain(e.threads)
+	}
+	return err
 }
 
 // startRowGroup starts to encode the collected batches.
 func (e *parquetEncoder) startRowGroup() {
 	batches := e.batches
-	encoded := sync.OnceValues(func() (*bytes.Buffer, error) { return encodeParquet(e.schema, batches) })
+	encoded := sync.OnceValues(func() (*bytes.Buffer, error) { return e.encodeRowGroup(batches) })
 	if e.threads > 0 {
 		go func() {
 			defer func() { _ = recover() }() // drain gets the same panic
@@ -142,15 +173,16 @@ func (e *parquetEncoder) drain(keep int) error {
 
 var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
-// encodeParquet returns a whole Parquet file with the batches, and releases them.
-func encodeParquet(schema *arrow.Schema, batches []arrow.RecordBatch) (*bytes.Buffer, error) {
+// encodeRowGroup returns a whole Parquet file with the batches, and releases them.
+func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*bytes.Buffer, error) {
+	schema := e.schema
 	table := array.NewTableFromRecords(schema, batches)
 	defer table.Release()
 	for _, batch := range batches {
 		batch.Release()
 	}
 	properties := []parquet.WriterProperty{
-		parquet.WithCompression(compress.Codecs.Snappy), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
+		parquet.WithCompression(e.codec), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
 		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy("millrace"),
 	}
 	columns := make([]*arrow.Chunked, schema.NumFields())
@@ -163,10 +195,10 @@ func encodeParquet(schema *arrow.Schema, batches []arrow.RecordBatch) (*bytes.Bu
 	}
 	out := spareFiles.Get().(*bytes.Buffer)
 	w, err := pqarrow.NewFileWriter(schema, out, parquet.NewWriterProperties(properties...), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
-	for from := int64(0); from < table.NumRows() && err == nil; from += rowGroupRows {
+	if err == nil && table.NumRows() > 0 {
 		err = w.NewRowGroupChecked()
 		for k := 0; k < len(columns) && err == nil; k++ {
-			err = w.WriteColumnChunked(columns[k], from, min(rowGroupRows, table.NumRows()-from))
+			err = w.WriteColumnChunked(columns[k], 0, table.NumRows())
 		}
 	}
 	if err != nil {

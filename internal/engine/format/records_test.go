@@ -123,7 +123,7 @@ func TestTooLongNamesTheFile(t *testing.T) {
 func textOf(t *testing.T, in processor.Input, want pb.Format, header bool) string {
 	t.Helper()
 	var b strings.Builder
-	if err := Encode(t.Context(), uncounted, in, want, header, &b); err != nil {
+	if err := Encode(t.Context(), uncounted, in, want, EncoderOptions{Header: header}, &b); err != nil {
 		t.Fatal(err)
 	}
 	return b.String()
@@ -180,7 +180,7 @@ func TestEncodeRefusesOtherColumns(t *testing.T) {
 		want   pb.Format
 		fails  bool
 	}{{table("b", "BIGINT"), pb.Format_FORMAT_CSV, true}, {table("a", "DOUBLE"), pb.Format_FORMAT_CSV, false}, {table("a", "DOUBLE"), pb.Format_FORMAT_PARQUET, true}} {
-		err := Encode(t.Context(), uncounted, input(pb.Format_FORMAT_ARROW, "", table("a", "BIGINT"), c.second), c.want, true, io.Discard)
+		err := Encode(t.Context(), uncounted, input(pb.Format_FORMAT_ARROW, "", table("a", "BIGINT"), c.second), c.want, EncoderOptions{Header: true}, io.Discard)
 		if (err != nil) != c.fails {
 			t.Errorf("%v: got %v", c.want, err)
 		}

@@ -16,7 +16,7 @@ import (
 func NewEncodeStep(step *pb.EncodeStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		if !passesAsText(in, step.GetFormat()) || in.Format == step.GetFormat() {
-			return Encode(ctx, a, in, step.GetFormat(), step.GetHeader(), out)
+			return Encode(ctx, a, in, step.GetFormat(), OptionsOf(step), out)
 		}
 		unfinished, err := copyText(ctx, a, in, step.GetFormat(), false, out)
 		if unfinished && err == nil { // the lines of another batch may follow
@@ -27,11 +27,11 @@ func NewEncodeStep(step *pb.EncodeStep) processor.Step {
 }
 
 // Encode writes a whole input in a format, and counts it as read. Text in the wanted format passes
-// as it is, with a line end between parts, and so does any text if lines are wanted. With header,
+// as it is, with a line end between parts, and so does any text if lines are wanted. With o.Header,
 // CSV begins with the names of the columns, if they are known.
-func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, header bool, to io.Writer) error {
+func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, o EncoderOptions, to io.Writer) error {
 	if passesAsText(in, want) {
-		_, err := copyText(ctx, a, in, want, header, to)
+		_, err := copyText(ctx, a, in, want, o.Header, to)
 		return err
 	}
 	var encoder Encoder
@@ -39,7 +39,7 @@ func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want 
 	for batch, err := range InputRecords(ctx, a, in) {
 		if err == nil && first == nil {
 			first = batch.Schema()
-			encoder, err = NewEncoder(want, to, first, EncoderOptions{Header: header})
+			encoder, err = NewEncoder(want, to, first, o)
 		}
 		if err != nil {
 			return err

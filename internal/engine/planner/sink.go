@@ -3,6 +3,7 @@ package planner
 import (
 	"context"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -19,6 +20,9 @@ func (b *builder) sink(ctx context.Context) error {
 	want := b.resultFormat(files != nil)
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
 		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
+	}
+	if files != nil && b.spec.GetSink().GetParquet() != nil && want != pb.Format_FORMAT_PARQUET {
+		return processor.Fatal("%s", api.NotParquet)
 	}
 	if err := b.partitionBy(ctx, files.GetPartitionBy()); err != nil {
 		return err
@@ -46,7 +50,8 @@ func (b *builder) sink(ctx context.Context) error {
 	asItIs := want == b.flow.format && (files == nil || want != pb.Format_FORMAT_ARROW && b.current != nil && len(b.current.GetSteps()) > 0)
 	if !asItIs {
 		b.encode(flow{format: want}, files != nil || len(b.flow.columns) == 0) // a client writes the header of known columns
-		lastOf(b.current.GetSteps()).GetEncode().PartitionBy = files.GetPartitionBy()
+		step := lastOf(b.current.GetSteps()).GetEncode()
+		step.PartitionBy, step.Parquet = files.GetPartitionBy(), b.spec.GetSink().GetParquet()
 	}
 	if last := lastOf(b.stages); files != nil {
 		last.Output = pb.OutputKind_OUTPUT_KIND_FILES

@@ -122,7 +122,7 @@ func (p *planner) chooseSource(ctx context.Context, all []*pb.Table) (err error)
 }
 
 // formatFlag matches the flags that messages suggest for reading files.
-var formatFlag = regexp.MustCompile(`--(csv-|format|types|all-text|encoding|compression|union-by-name|max-record)`)
+var formatFlag = regexp.MustCompile(`--(csv-|format|types|all-text|encoding|input-compression|union-by-name|max-record)`)
 
 // ofTable makes an error name its table.
 func ofTable(t *pb.Table, err error) error {

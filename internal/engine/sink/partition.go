@@ -134,7 +134,7 @@ func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arro
 		}
 	}
 	p.folder = append(p.folder[:0], folder...)
-	p.encoder, err = format.NewEncoder(p.step.GetFormat(), p.out, schema, format.EncoderOptions{Header: p.step.GetHeader()})
+	p.encoder, err = format.NewEncoder(p.step.GetFormat(), p.out, schema, format.OptionsOf(p.step))
 	return err
 }
 

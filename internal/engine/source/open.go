@@ -170,7 +170,7 @@ func (d *decompressor) failed(err error) error {
 	}
 	hint := ""
 	if d.offset == 0 {
-		hint = "; if the file is not compressed, rename it or use --compression none"
+		hint = "; if the file is not compressed, rename it or use --input-compression none"
 	}
 	kind := "plain"
 	if c := d.fragment.GetCompression(); c > pb.Compression_COMPRESSION_NONE {

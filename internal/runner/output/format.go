@@ -48,6 +48,9 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 		w.Format = cmp.Or(w.Format, w.file.formatFor(last.GetCommandOptions().GetOutputFormat()))
 	}
 	w.Format = cmp.Or(w.Format, api.ShortName(spec.GetSink().GetFormat()))
+	if w.parquet = spec.GetSink().GetParquet(); w.parquet != nil && w.Format != Parquet {
+		return api.Errorf(api.Invalid, "%s", api.NotParquet)
+	}
 	if spec.GetFollow() != nil {
 		return w.prepareStream(spec, last, records)
 	}

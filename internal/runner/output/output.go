@@ -31,10 +31,11 @@ type Writer struct {
 	Format string
 
 	to       io.Writer
-	terminal *Terminal // nil unless the output goes to a terminal
-	file     *file     // the output file of a Writer from Create; otherwise nil
-	filter   bool      // Write replaces control characters with question marks
-	before   func()    // called once, before the next write; may be nil
+	terminal *Terminal          // nil unless the output goes to a terminal
+	file     *file              // the output file of a Writer from Create; otherwise nil
+	parquet  *pb.ParquetOptions // from Prepare; nil for the defaults
+	filter   bool               // Write replaces control characters with question marks
+	before   func()             // called once, before the next write; may be nil
 	err      error
 }
 

@@ -41,7 +41,9 @@ func (p *program) openInput(ctx context.Context, a *processor.Attempt, in proces
 		return i, i.openWhole(ctx, a, in)
 	default:
 		header := in.Format != pb.Format_FORMAT_CSV || in.Csv.GetHeader()
-		i.write = func(to io.Writer) error { return format.Encode(ctx, a, in, want, header, to) }
+		i.write = func(to io.Writer) error {
+			return format.Encode(ctx, a, in, want, format.EncoderOptions{Header: header}, to)
+		}
 	}
 	return i, nil
 }

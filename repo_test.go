@@ -320,6 +320,23 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	}
 }
 
+// Package sqlname compares names. The functions of package strings take Ö and ö for one letter, and DuckDB
+// doesn't.
+func TestNamesAreComparedAsInDuckDB(t *testing.T) {
+	for function, folders := range map[string][]string{
+		"EqualFold": {"api", "internal/engine"},
+		"ToLower":   {"internal/engine/planner", "internal/engine/format", "internal/engine/processors/sql"},
+	} {
+		for _, folder := range folders {
+			for _, path := range goFiles(t, folder, shipped) {
+				if strings.Contains(read(t, path), "strings."+function) {
+					t.Errorf("%s uses strings.%s: use package sqlname", path, function)
+				}
+			}
+		}
+	}
+}
+
 // shipped reports whether a Go file is part of the program, and not a test.
 func shipped(name string) bool { return !strings.HasSuffix(name, "_test.go") }
 

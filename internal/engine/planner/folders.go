@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
@@ -94,7 +95,11 @@ func (p *planner) addFolders() {
 
 // leaveOut drops the files whose name or folders fail a query's condition. One file stays, for
 // the columns.
-func (p *planner) leaveOut(ctx context.Context, condition string) error {
+func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
+	var now int64
+	if d.ReadsClock {
+		now = p.clock()
+	}
 	fragments := p.plan.GetFragments()
 	rows := make([]string, len(fragments))
 	const index = `"file/index"` // no folder has a slash in its name
@@ -112,8 +117,8 @@ func (p *planner) leaveOut(ctx context.Context, condition string) error {
 		}
 		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}
-	kept, err := p.queries.Rows(ctx, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
-		index, strings.Join(rows, ", "), strings.Join(names, ", "), condition))
+	kept, err := p.queries.RowsAt(ctx, now, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
+		index, strings.Join(rows, ", "), strings.Join(names, ", "), d.FileCondition))
 	if err != nil || len(kept) == len(fragments) {
 		return ctx.Err() // if the condition fails on a value, all files stay
 	}

@@ -228,11 +228,15 @@ var plainTypes = []string{"VARCHAR", "BIGINT", "DOUBLE", "BOOLEAN", "DATE", "TIM
 // addTime adds timeColumn and windowColumn to the rows.
 func (b *builder) addTime(w *derive.Window) {
 	b.window = &pb.Window{Start: w.Start, Of: w.Of}
+	if w.ReadsClock {
+		b.window.NowUnixMicros = b.clock()
+	}
 	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch", duckdb.NameList(b.flow.columns), w.Time, timeColumn, w.In, windowColumn)
 	timed := append(slices.Clone(b.flow.columns), &pb.Column{Name: timeColumn, Type: "BIGINT"}, &pb.Column{Name: windowColumn, Type: "BIGINT"})
 	steps := b.open().GetSteps()
 	if n := len(steps); n > 0 && steps[n-1].GetSql().GetQuery() == sql.Table {
 		steps[n-1].GetSql().Query, steps[n-1].GetSql().Result = query, timed
+		b.setTraits(steps[n-1].GetSql())
 		return
 	}
 	b.addSQL(&pb.SqlStep{Query: query, Columns: b.flow.columns, Result: timed}, b.flow)

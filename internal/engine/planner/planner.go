@@ -97,7 +97,7 @@ func (p *planner) run(ctx context.Context) (*pb.Plan, error) {
 	if ctx.Err() != nil { // an interrupted query may have been taken for an answer
 		return nil, context.Cause(ctx)
 	}
-	markFiles(p.plan)
+	p.markReplans()
 	return p.plan, nil
 }
 
@@ -115,6 +115,7 @@ type planner struct {
 	widenings []*pb.Widening // of a job that has started again
 	planOnly  bool           // the job will not run
 	measured  []int64        // the sizes of results, in a job that is planned again
+	now       int64          // see clock; 0 until a query reads it
 	deps      Deps
 	plan      *pb.Plan
 

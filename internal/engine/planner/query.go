@@ -6,6 +6,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -41,11 +42,13 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return b.queryError(s, b.explainRefusal(ctx, s.GetSql(), err))
 	}
+	b.traits = d.Traits
+	defer func() { b.traits = derive.Traits{} }()
 	if err := b.findMembers(ctx, s.GetSql()); err != nil {
 		return err
 	}
 	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch && b.graph.source.readers == 1 { // otherwise each file has an answer or another reader
-		if err := b.leaveOut(ctx, d.FileCondition); err != nil {
+		if err := b.leaveOut(ctx, d); err != nil {
 			return err
 		}
 	}
@@ -230,13 +233,7 @@ func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*d
 		table.Others = append(table.Others, t.GetName())
 	}
 	if b.flow.source {
-		others := api.TablesIn(api.TableRefs(query), b.tables)
-		table.Virtual = slices.DeleteFunc(slices.Clone(b.virtual()), func(c *pb.Column) bool { // another table's real column keeps its name
-			return slices.ContainsFunc(others, func(t *pb.Table) bool { return format.Find(t.GetColumns(), c.GetName()) != nil })
-		})
-		if table.PerFile = format.NamesOf(b.folders); format.Find(table.Virtual, "filename") != nil {
-			table.PerFile = append(table.PerFile, "filename")
-		}
+		table.Virtual, table.PerFile = b.virtual(), append(format.NamesOf(b.folders), "filename")
 	}
 	return b.deps.Derived.Derive(ctx, b.queries, query, table)
 }
@@ -275,6 +272,7 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 			return processor.Fatal("stage %s: its answer can't be queried again: %v", b.name, err)
 		}
 	}
+	step.OnlySelects = d.OnlySelects && step.GetQuery() == d.Whole
 	b.unite()
 	explain(b.addSQL(step, records(seen)), reason)
 	return nil
@@ -289,7 +287,22 @@ func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 		}
 	}
 	step.Members, b.members = b.members, nil
+	b.setTraits(step)
 	return b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: step}}, "sql", out)
+}
+
+// setTraits tells a step about the user's query that it is a part of.
+func (b *builder) setTraits(step *pb.SqlStep) {
+	step.Recursive, step.SetsSeed = b.traits.Recursive, b.traits.SetsSeed
+	if b.traits.ReadsClock {
+		step.NowUnixMicros = b.clock()
+	}
+}
+
+// clock returns the time that all clocks of the job show, in microseconds since 1970.
+func (p *planner) clock() int64 {
+	p.now = cmp.Or(p.now, time.Now().UnixMicro())
+	return p.now
 }
 
 // addSplit adds a stage of partials and one that merges them.
@@ -308,6 +321,8 @@ func (b *builder) mergeable(combine string, enough *int64) {
 		b.current.PrefixLimit = enough
 	}
 	if combine != "" {
-		b.current.Combine = &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: combine, Columns: b.flow.columns, Result: b.flow.columns}}}
+		step := &pb.SqlStep{Query: combine, Columns: b.flow.columns, Result: b.flow.columns}
+		b.setTraits(step)
+		b.current.Combine = &pb.Step{Processor: &pb.Step_Sql{Sql: step}}
 	}
 }

@@ -30,21 +30,21 @@ func (b *builder) addReplan(read *pb.Read) {
 	b.add(&pb.Step{Processor: &pb.Step_Replan{Replan: step}}, "sql", b.flow).Output = pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 }
 
-// markFiles gives each ReplanStep of a finished plan the hash of its files. A later plan that finds other
-// files then has other stages.
-func markFiles(plan *pb.Plan) {
+// markReplans gives each ReplanStep of a finished plan the job's time, and the hash of its files. A later plan
+// that finds other files then has other stages.
+func (p *planner) markReplans() {
 	var sum []byte
-	for _, stage := range plan.GetStages() {
+	for _, stage := range p.plan.GetStages() {
 		step := stage.GetSteps()[0].GetReplan()
 		if step != nil && sum == nil {
 			hash := sha256.New()
-			for _, f := range plan.GetFragments() {
+			for _, f := range p.plan.GetFragments() {
 				fmt.Fprintln(hash, f.GetSizeBytes(), f.GetModifiedUnixNanos(), f.GetPath())
 			}
 			sum = hash.Sum(nil)
 		}
 		if step != nil {
-			step.Files = sum
+			step.Files, step.NowUnixMicros = sum, p.now
 		}
 	}
 }
@@ -68,6 +68,7 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	defer deps.Uploads.Close()
 	deps.FleetSlots, deps.SlotBytes = int(r.Step.GetFleetSlots()), r.Step.GetSlotBytes()
 	p, done, old := newPlanner(r.Job, deps), int(r.Step.GetStage()), r.Job.GetPlan()
+	p.now = r.Step.GetNowUnixMicros()
 	p.planOnly, p.measured = true, append(slices.Clone(r.Step.GetMeasured()), a.Reads[0].Bytes)
 	if a.Reads[0].Bytes <= p.large() {
 		return nil

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
 )
 
 // flow describes the output of the steps so far.
@@ -56,6 +57,8 @@ type builder struct {
 	// whole means that the user's function gets each batch in one call.
 	whole bool
 	flow  flow
+	// traits are those of the user's query that is being added.
+	traits derive.Traits
 	// members are for the step that reads the source: see SqlStep.
 	members []string
 	// sourceMembers are the members for every further scan of the source.

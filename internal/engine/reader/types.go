@@ -75,6 +75,19 @@ type Nested struct {
 	Labels, Types []string
 }
 
+// MapType replaces each type in t that is no list, struct or map. A struct's field without a name
+// keeps none, so no cast can spell such a type.
+func MapType(t string, change func(string) string) string {
+	n := ParseNested(t)
+	if n.Kind == "" {
+		return change(t)
+	}
+	for i, part := range n.Types {
+		n.Types[i] = MapType(part, change)
+	}
+	return n.String()
+}
+
 // ParseNested splits a type such as BIGINT[3], MAP(VARCHAR, DATE) or STRUCT(a BIGINT).
 func ParseNested(name string) Nested {
 	if open := strings.LastIndexByte(name, '['); open > 0 && strings.HasSuffix(name, "]") {

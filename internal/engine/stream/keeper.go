@@ -70,7 +70,7 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 	follow := job.GetSpec().GetFollow()
 	k := &keeper{
 		progress: progress{
-			Job: job.GetJobId(), Plan: stateDigest(plan), Window: digest(&pb.Window{Of: plan.GetWindow().GetOf()}),
+			Job: job.GetJobId(), Plan: stateDigest(plan), Window: digest(&pb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
 			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never,
 		},
 		plan: plan, job: job, buffer: sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),

@@ -40,6 +40,9 @@ func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept,
 	if err = db.Lock(ctx, o); err == nil {
 		err = db.Exec(ctx, fmt.Sprintf("CREATE TEMP TABLE kept (%s)", duckdb.ColumnList(plan.GetKept())))
 	}
+	if now := plan.GetWindow().GetNowUnixMicros(); err == nil && now != 0 {
+		err = db.Exec(ctx, duckdb.FreezeClocks(now))
+	}
 	if err != nil {
 		return nil, errors.Join(err, db.Close())
 	}

@@ -2,97 +2,76 @@ package derive
 
 import (
 	"context"
-	"fmt"
+	"encoding/json"
 	"maps"
+	"reflect"
 	"slices"
-	"strings"
 
-	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// clocks maps the functions that read the time to the expression that they stand for.
-var clocks = map[string]string{
-	"now": "now()", "current_timestamp": "now()", "get_current_timestamp": "now()",
-	"transaction_timestamp": "now()", "today": "current_date", "current_date": "current_date",
-	"current_time": "current_time", "get_current_time": "current_time",
-	"localtime": "localtime", "localtimestamp": "localtimestamp",
+// A query's clocks stay in its text. Each instance of DuckDB that runs it freezes them at the time of
+// planning (duckdb.FreezeClocks), so they are constants here.
+
+// clockKeywords has the function for which a bare name stands, unless a column or an alias has that name.
+var clockKeywords = map[string]string{
+	"current_date": "current_date", "current_time": "get_current_time", "current_timestamp": "get_current_timestamp",
+	"localtime": "current_localtime", "localtimestamp": "current_localtimestamp",
 }
 
-// isClock reports whether n may read the time. A name without parentheses may also be a column.
-func isClock(n node) bool { return clockName(n) != "" }
+// isClock reports whether n may read the time.
+func isClock(n node) bool { return isClockCall(n) || clockKeywords[plainName(n)] != "" }
 
-// clockName returns the name of a clock in lower case; "" for other nodes.
-func clockName(n node) string {
-	name := plainName(n)
-	if class(n) == "FUNCTION" && len(list(n, "children")) == 0 {
-		name = functionName(n)
-	}
-	if clocks[name] == "" || class(n) == "COLUMN_REF" && strings.HasPrefix(name, "get_") {
-		return ""
-	}
-	return name
+func isClockCall(n node) bool {
+	arguments := len(list(n, "children"))
+	// In ts.age(), the parser takes the first argument for a schema.
+	return class(n) == "FUNCTION" && (duckdb.IsClock(functionName(n), arguments) || text(n, "schema") != "" && duckdb.IsClock(functionName(n), arguments+1))
 }
 
-// freeze replaces each clock by the time of planning, so that all batches see the same time. A
-// column or an alias hides a clock of the same name.
-func (d *deriver) freeze(ctx context.Context, queries []any) error {
-	taken := format.NamesOf(d.columns)
-	var items []node
-	for n := range objects(queries) {
-		taken = append(taken, elements[string](n, "column_name_alias")...)
-		if alias := text(n, "alias"); alias != "" {
-			taken = append(taken, alias)
+// callClocks writes a query's clocks as plain calls. A bare keyword looks like a column, which would keep a
+// condition from skipping files, for example. It becomes a call only if DuckDB's plan stays the same.
+func (d *deriver) callClocks(ctx context.Context, root node) error {
+	for n := range objects(root) {
+		if isClockCall(n) && (lower(n, "catalog") == "system" || lower(n, "schema") == "system") { // it would bypass the frozen clock
+			n["catalog"], n["schema"] = "", ""
 		}
-		items = append(items, nodes(n, "select_list")...)
 	}
-	isFree := func(n node) bool { return isClock(n) && (class(n) == "FUNCTION" || !hasName(taken, clockName(n))) }
-	if !anywhere(queries, isFree) {
-		return nil
-	}
-	// Items keep the names that they have with their clocks.
-	unnamed := slices.DeleteFunc(items, func(item node) bool { return text(item, "alias") != "" || !anywhere(item, isFree) })
-	texts, err := printExpressions(ctx, d.q, unnamed)
-	if err != nil {
-		return err
-	}
-	for i, name := range texts {
-		unnamed[i]["alias"] = strings.TrimPrefix(name, "main.")
-	}
-	constants, err := readClocks(ctx, d.q)
-	if err != nil {
-		return err
-	}
-	rewrite(queries, func(n node) (node, bool) {
-		if !isFree(n) {
-			return n, false
+	for _, keyword := range slices.Sorted(maps.Keys(clockKeywords)) {
+		isKeyword := func(n node) bool { return plainName(n) == keyword }
+		if !anywhere(root, isKeyword) {
+			continue
 		}
-		return aliased(copyOf(constants[clocks[clockName(n)]]), n["alias"]), true
-	})
+		call, err := expression(ctx, d.q, quote(clockKeywords[keyword])+"()")
+		if err != nil {
+			return err
+		}
+		called := rewriteNode(copyOf(root), func(n node) (node, bool) {
+			if !isKeyword(n) {
+				return n, false
+			}
+			return aliased(copyOf(call), n["alias"]), true
+		})
+		if plan := d.unnamedPlan(ctx, root); plan != nil && reflect.DeepEqual(plan, d.unnamedPlan(ctx, called)) {
+			overwrite(root, called)
+		}
+	}
 	return nil
 }
 
-// readClocks reads all clocks at once, as constants.
-func readClocks(ctx context.Context, q Querier) (map[string]node, error) {
-	expressions := slices.Compact(slices.Sorted(maps.Values(clocks)))
-	var items []string
-	for _, e := range expressions {
-		items = append(items, fmt.Sprintf("typeof(%s), CAST(%s AS VARCHAR)", e, e))
-	}
-	rows, err := q.Rows(ctx, "SELECT "+strings.Join(items, ", "))
+// unnamedPlan returns a query's bound plan without aliases and positions; nil if it has none.
+func (d *deriver) unnamedPlan(ctx context.Context, root node) any {
+	query, err := d.overNoRows(ctx, root, d.columns)
 	if err != nil {
-		return nil, fmt.Errorf("read the clock: %w", err)
+		return nil
 	}
-	var casts []string
-	for i := range expressions {
-		casts = append(casts, fmt.Sprintf("CAST(%s AS %s)", quoteText(rows[0][2*i+1]), rows[0][2*i]))
+	var document node
+	rows, err := d.q.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true, skip_empty := true)", query)
+	if err != nil || json.Unmarshal([]byte(rows[0][0]), &document) != nil {
+		return nil
 	}
-	query, err := parseOne(ctx, q, "SELECT "+strings.Join(casts, ", "))
-	if err != nil {
-		return nil, err
+	for n := range objects(document) {
+		delete(n, "alias")
+		delete(n, "query_location")
 	}
-	constants := make(map[string]node, len(expressions))
-	for i, n := range nodes(query, "select_list") {
-		constants[expressions[i]] = n
-	}
-	return constants, nil
+	return document["plans"]
 }

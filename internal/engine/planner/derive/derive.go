@@ -7,8 +7,8 @@
 // The merge has the columns, types and values that DuckDB returns for the whole input. As with
 // DuckDB's threads, three things depend on the cut: the last digits of sums of floats, the choice
 // among equal rows (the first in source order), and whether an intermediate sum of HUGEINT or
-// DECIMAL(38) overflows. An average may differ from DuckDB's in its last digit. Clocks are read
-// once, during planning.
+// DECIMAL(38) overflows. An average may differ from DuckDB's in its last digit. Clocks count as
+// constants, because the steps freeze them.
 package derive
 
 import (
@@ -22,6 +22,7 @@ import (
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 )
 
 // Querier runs queries in DuckDB. Its methods are those of duckdb.DB.
@@ -99,11 +100,13 @@ type Derivation struct {
 	PerBatch []string
 	// Groups is set if the input is a stream, and each group's row depends only on its own records.
 	Groups *Groups
+	// OnlySelects means that Whole only selects the columns of `batch` that ResultColumns name.
+	OnlySelects bool
+	Traits
 
-	readsClock bool     // the queries contain the time of planning
-	ordered    bool     // the query has an ORDER BY, at any depth
-	tree       string   // Whole without its casts, for Spread; empty if the query can't be rewritten
-	postponed  *deriver // for WithPartials, without its Querier; nil if nothing was left out
+	ordered   bool     // the query has an ORDER BY, at any depth
+	tree      string   // Whole without its casts, for Spread; empty if the query can't be rewritten
+	postponed *deriver // for WithPartials, without its Querier; nil if nothing was left out
 	merging
 }
 
@@ -118,7 +121,7 @@ type merging struct {
 	// fewRows means that a partial has one row, or a LIMIT.
 	fewRows bool
 	// sortKey has the terms of ORDER BY if the merge only sorts, and sortShown the user's names in them.
-	sortKey   []string
+	sortKey   []sortTerm
 	sortShown string
 }
 
@@ -202,22 +205,24 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if err := checkSize(queries); err != nil {
 		return nil, err
 	}
+	traits := traitsOf(queries)
 	if len(d.in.Columns) == 0 && batches > 0 {
-		return &Derivation{Kind: Direct, Whole: query, PerMicroBatch: true, Reason: eachBatch}, nil
+		return &Derivation{Kind: Direct, Whole: query, PerMicroBatch: true, Reason: eachBatch, Traits: traits}, nil
 	} else if len(d.in.Columns) == 0 {
-		return asWritten(query, nil, "the columns are known only when the previous stage has ended (`columns` declares them)"), nil
+		out := asWritten(query, nil, "the columns are known only when the previous stage has ended (`columns` declares them)")
+		out.Traits = traits
+		return out, nil
 	}
 	if err := d.reach(ctx, queries); err != nil {
+		return nil, err
+	}
+	if err := d.callClocks(ctx, queries[len(queries)-1].(node)); err != nil {
 		return nil, err
 	}
 	if d.natures, err = lookUp(ctx, d.q, queries); err != nil {
 		return nil, err
 	}
-	readsClock := anywhere(queries, isClock)
 	ordered := anywhere(queries, func(n node) bool { return len(list(n, "orders")) > 0 })
-	if err := d.freeze(ctx, queries); err != nil {
-		return nil, err
-	}
 	condition, err := d.fileCondition(ctx, queries)
 	if err != nil {
 		return nil, err
@@ -231,7 +236,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if err != nil {
 		return nil, err
 	}
-	out.BatchColumns, out.FileCondition, out.readsClock, out.ordered = d.columns, condition, readsClock, ordered
+	out.BatchColumns, out.FileCondition, out.Traits, out.ordered = d.columns, condition, traits, ordered
 	out.PerBatch, out.PerMicroBatch = d.perBatch(), batches > 0
 	return out, nil
 }
@@ -262,6 +267,7 @@ func (d *deriver) stages(ctx context.Context, query string, root node, inputs in
 		whole = cast(whole, result, result)
 	}
 	out := &Derivation{Kind: Direct, Reason: eachBatch, Whole: whole, ResultColumns: result, Groups: groups, tree: tree}
+	out.OnlySelects = d.onlySelects(root, format.NamesOf(result))
 	if inputs > 0 {
 		err = out.adopt(d.split(ctx, root, inputs, result))
 	}

@@ -4,7 +4,6 @@ package derive
 
 import (
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -58,8 +57,7 @@ func TestKinds(t *testing.T) {
 		"SELECT a FROM input FULL JOIN (VALUES (1)) v(n) ON n = a":                                           "one batch: a join that keeps rows of the other side needs all records at once",
 		"SELECT n FROM (VALUES (1)) v(n) ANTI JOIN input ON n = a":                                           "one batch: a join that keeps rows of the other side needs all records at once",
 		"SELECT n, (SELECT count(*) FROM input WHERE g = n) FROM (VALUES (1)) v(n)":                          "one batch: its SELECT over input can't stand alone",
-		"SELECT geomean(a) FROM input":                                                                       "one batch: it calls a function that hides an aggregate or a clock",
-		"SELECT age(ts) FROM input":                                                                          "one batch: it calls a function that hides an aggregate or a clock",
+		"SELECT geomean(a) FROM input":                                                                       "one batch: it calls a function that hides an aggregate",
 		"SELECT min(k COLLATE NOCASE) FROM input":                                                            "one batch: a collation can't be carried from batch to batch",
 		"SELECT min(COLUMNS('^[ab]$')) FROM input":                                                           "one batch: it selects aggregates without listing its other columns",
 		"WITH RECURSIVE r AS (SELECT g FROM input UNION SELECT g + 1 FROM r WHERE g < 5) SELECT * FROM r":    "one batch: input is read in a place that is not understood",
@@ -197,31 +195,6 @@ func TestAverages(t *testing.T) {
 				t.Errorf("group %d, %s: want %s, got %s", i, want.columns[j][0], want.rows[i][j], got.rows[i][j])
 			}
 		}
-	}
-}
-
-// TestClock sees one time in all batches.
-func TestClock(t *testing.T) {
-	w := openWorld(t)
-	d, err := Derive(t.Context(), w.db, "SELECT now(), current_date, today() AS d, localtime FROM input WHERE ts < now()", w.table())
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, name := range []string{"now(", "current_date ", "today("} {
-		if text := d.Partial; strings.Contains(strings.ReplaceAll(text, `"now()"`, ""), name) {
-			t.Errorf("%q is left in %s", name, text)
-		}
-	}
-	var names []string
-	for _, c := range d.ResultColumns {
-		names = append(names, c.GetName()+" "+c.GetType())
-	}
-	if got := fmt.Sprint(names); got != "[now() TIMESTAMP WITH TIME ZONE current_date DATE d DATE localtime TIME]" {
-		t.Error(got)
-	}
-	taken, err := Derive(t.Context(), w.db, "SELECT current_date FROM input", Table{Columns: []*pb.Column{{Name: "Current_Date", Type: "INTEGER"}}})
-	if err != nil || taken.ResultColumns[0].GetType() != "INTEGER" {
-		t.Error("a column's name is taken for a clock", taken, err)
 	}
 }
 

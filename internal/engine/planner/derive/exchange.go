@@ -153,30 +153,6 @@ func (s *spreader) hashBy(r *Relation, key []*pb.Column, stable bool) {
 	}
 }
 
-// sortBy makes a table's stage write each row's sort key. Terms are as in ORDER BY, over plain columns.
-func (s *spreader) sortBy(r *Relation, terms []string) {
-	var arguments []string
-	for _, term := range terms {
-		name, _, _ := strings.Cut(term, " ")
-		order, nulls := "ASC", "NULLS LAST"
-		if strings.Contains(term, " DESC") {
-			order = "DESC"
-		}
-		if strings.HasSuffix(term, "NULLS FIRST") {
-			nulls = "NULLS FIRST"
-		}
-		arguments = append(arguments, r.restored(strings.Trim(name, `"`)), quoteText(order+" "+nulls))
-	}
-	r.keyBy(SortKey(arguments...), "BLOB")
-}
-
-// SortKey returns an expression for a BLOB that sorts like some values. The arguments are pairs of a
-// value and a quoted order, such as 'ASC NULLS LAST'. The empty string at the end keeps DuckDB from
-// returning a short key as an integer.
-func SortKey(arguments ...string) string {
-	return "create_sort_key(" + strings.Join(arguments, ", ") + ", '', 'ASC NULLS LAST')"
-}
-
 // restored returns an expression for a column of a stage's output, in its own type.
 func (r *Relation) restored(name string) string {
 	return fmt.Sprintf("CAST(%s AS %s)", quote(name), format.Find(r.Columns, name).GetType())

@@ -39,7 +39,7 @@ func (d *deriver) ofFile(e node, table string) node {
 				parts = parts[1:]
 			}
 			named = true
-			other = other || len(parts) != 1 || !hasName(d.in.PerFile, parts[0])
+			other = other || len(parts) != 1 || !d.isPerFile(parts[0])
 			return column(parts...), true
 		case "FUNCTION":
 			other = other || d.natures.of(n) != plain
@@ -52,4 +52,10 @@ func (d *deriver) ofFile(e node, table string) node {
 		return nil
 	}
 	return e
+}
+
+// isPerFile reports whether a name means a column with one value for each file. The name of a virtual column
+// may be the user's.
+func (d *deriver) isPerFile(name string) bool {
+	return hasName(d.in.PerFile, name) && (d.isVirtual(name) || !hasColumn(d.in.Virtual, name))
 }

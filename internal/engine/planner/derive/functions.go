@@ -18,7 +18,7 @@ const (
 	aggregating
 	// volatile functions may give another value each time.
 	volatile
-	// opaque functions hide aggregates or clocks.
+	// opaque functions hide aggregates.
 	opaque
 )
 
@@ -32,6 +32,7 @@ var known = map[string]nature{
 	"round": plain, "abs": plain, "floor": plain, "ceil": plain, "struct_pack": plain,
 	"list_value": plain, "struct_extract": plain, "coalesce": plain, "split_part": plain,
 	"year": plain, "month": plain, "day": plain, "hour": plain, "unnest": plain,
+	"now": plain, "current_date": plain, "get_current_timestamp": plain,
 	"error": plain, "to_days": plain, "to_months": plain, "to_hours": plain, "to_minutes": plain, "trunc": plain,
 	"random": volatile, "uuid": volatile, "gen_random_uuid": volatile,
 }
@@ -61,9 +62,6 @@ func lookUp(ctx context.Context, q Querier, v any, within ...string) (natures, e
 		if class(n) == "FUNCTION" && n["is_operator"] != true {
 			name := functionName(n)
 			found[name] = max(found[name], known[name])
-			if name == "age" && len(list(n, "children")) == 1 { // the age up to now
-				found[name] = opaque
-			}
 		}
 	}
 	for name, k := range found {
@@ -111,7 +109,7 @@ func macroNature(ctx context.Context, q Querier, definition string, within []str
 		return opaque, context.Cause(ctx) // a macro that can't be parsed is not split
 	}
 	inner, err := lookUp(ctx, q, body, within...)
-	if err != nil || anywhere(body, func(n node) bool { return isClock(n) || inner.of(n) != plain }) {
+	if err != nil || anywhere(body, func(n node) bool { return inner.of(n) != plain }) {
 		return opaque, err
 	}
 	return plain, nil

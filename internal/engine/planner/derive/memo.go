@@ -33,8 +33,8 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 	if d != nil || err != nil {
 		return d, err
 	}
-	table.Columns = proto.CloneOf(&pb.Plan{Columns: table.Columns}).GetColumns()               // the caller may change its own
-	if d, err = Derive(ctx, q, query, table); err != nil || d.readsClock || ctx.Err() != nil { // a cancelled derivation may be incomplete
+	table.Columns = proto.CloneOf(&pb.Plan{Columns: table.Columns}).GetColumns() // the caller may change its own
+	if d, err = Derive(ctx, q, query, table); err != nil || ctx.Err() != nil {   // a cancelled derivation may be incomplete
 		return d, err
 	}
 	size := 2*len(key) + len(d.Partial) + len(d.Combine) + len(d.Merge) + len(d.Whole)

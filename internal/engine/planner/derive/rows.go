@@ -20,7 +20,7 @@ func (d *deriver) checkSelect(n node) error {
 	case contains(n, isClass("WINDOW")) && (!d.grouped(n) || d.in.Endless) || n["qualify"] != nil:
 		return unsplittable("a window function needs all records at once")
 	case contains(n, d.natures.isOpaque):
-		return unsplittable("it calls a function that hides an aggregate or a clock")
+		return unsplittable("it calls a function that hides an aggregate")
 	}
 	return nil
 }
@@ -96,9 +96,9 @@ func (m modifiers) first() int64 {
 }
 
 // tail writes ORDER BY, LIMIT and OFFSET.
-func tail(orders []string, limit, offset int64) (sql string) {
+func tail(orders []sortTerm, limit, offset int64) (sql string) {
 	if len(orders) > 0 {
-		sql = " ORDER BY " + strings.Join(orders, ", ")
+		sql = " ORDER BY " + printTerms(orders)
 	}
 	if limit >= 0 {
 		sql += fmt.Sprintf(" LIMIT %d", limit)
@@ -148,7 +148,7 @@ func rowName(i, n int) string {
 	return fmt.Sprintf("__o%d", i-n)
 }
 
-func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, columns []*pb.Column, m modifiers, orders []string) (*Derivation, error) {
+func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, columns []*pb.Column, m modifiers, orders []sortTerm) (*Derivation, error) {
 	wire, err := wired(inner)
 	if err != nil {
 		return nil, unsplittable(err.Error())
@@ -191,7 +191,7 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 }
 
 // shownOrder returns the terms of a merge's ORDER BY with the names of the answer's columns.
-func shownOrder(orders []string, columns []*pb.Column) string {
+func shownOrder(orders []sortTerm, columns []*pb.Column) string {
 	var names []string
 	for i, c := range columns {
 		names = append(names, quote(rowName(i, len(columns))), c.GetName())
@@ -199,7 +199,7 @@ func shownOrder(orders []string, columns []*pb.Column) string {
 	for i := range orders {
 		names = append(names, quote(rowName(len(columns)+i, len(columns))), "an expression")
 	}
-	return strings.NewReplacer(names...).Replace(strings.Join(orders, ", "))
+	return strings.NewReplacer(names...).Replace(printTerms(orders))
 }
 
 func rowReason(m modifiers) string {
@@ -219,12 +219,12 @@ func rowReason(m modifiers) string {
 
 // rowOrders returns the terms of ORDER BY over a partial's columns, and the expressions that the
 // partial must add for them.
-func rowOrders(rows node, m modifiers, columns []*pb.Column) (orders []string, extra []any, err error) {
+func rowOrders(rows node, m modifiers, columns []*pb.Column) (orders []sortTerm, extra []any, err error) {
 	for _, o := range m.orders {
 		e := child(o, "expression")
 		collation := ""
 		if class(e) == "COLLATE" {
-			e, collation = child(e, "child"), " COLLATE "+text(e, "collation")
+			e, collation = child(e, "child"), text(e, "collation")
 		}
 		targets, err := orderTargets(rows, e, columns, collation != "")
 		if err != nil {
@@ -238,21 +238,13 @@ func rowOrders(rows node, m modifiers, columns []*pb.Column) (orders []string, e
 			extra = append(extra, copyOf(e))
 		}
 		for _, t := range targets {
-			orders = append(orders, quote(t)+collation+direction(o))
+			orders = append(orders, newSortTerm(t, collation, o))
 		}
 	}
 	return orders, extra, nil
 }
 
 func isUnnest(n node) bool { return class(n) == "FUNCTION" && functionName(n) == "unnest" }
-
-func direction(o node) string {
-	s := map[string]string{"ASCENDING": " ASC", "DESCENDING": " DESC"}[kind(o)]
-	if nulls := text(o, "null_order"); strings.HasPrefix(nulls, "NULLS") {
-		s += " " + nulls
-	}
-	return s
-}
 
 // orderTargets returns the columns of the answer that a term of ORDER BY means: by number, by name,
 // by expression, or all. It returns none for another expression over the input.

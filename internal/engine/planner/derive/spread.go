@@ -122,7 +122,7 @@ func (s *spreader) checkSpread(root node) error {
 	case anywhere(root, isClass("COLLATE")):
 		return unsplittable("a collation can't be carried from batch to batch")
 	case anywhere(root, s.natures.isOpaque):
-		return unsplittable("it calls a function that hides an aggregate or a clock")
+		return unsplittable("it calls a function that hides an aggregate")
 	case expandedReads(root, map[string]float64{}) > maxInlined:
 		return unsplittable(fmt.Sprintf("it reads tables in more than %d places", maxInlined))
 	}
@@ -221,8 +221,8 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, partials *Relation) (*Stage, error) {
 	producer := partials.Stages[0]
 	switch {
-	case len(parts.sortKey) > 0:
-		s.sortBy(partials, parts.sortKey)
+	case partials.canSortBy(parts.sortKey):
+		partials.sortBy(parts.sortKey)
 		rename(query, partials.Name, s.standFor(division{Read: Read{partials, ranged, parts.sortShown}}))
 		return s.emit(ctx, query, "each batch sorts one range of the key")
 	case parts.nested:

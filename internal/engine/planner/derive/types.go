@@ -25,23 +25,10 @@ var textTypes = map[string]bool{
 	"TIME": true, "TIME_NS": true, "TIME WITH TIME ZONE": true, "INTERVAL": true, "JSON": true,
 }
 
-// mapType replaces each type in t that is no list, struct or map. A struct's field without a name
-// keeps none, so no cast can spell such a type.
-func mapType(t string, change func(string) string) string {
-	n := reader.ParseNested(t)
-	if n.Kind == "" {
-		return change(t)
-	}
-	for i, part := range n.Types {
-		n.Types[i] = mapType(part, change)
-	}
-	return n.String()
-}
-
 // wired returns columns in types that Arrow carries unchanged from one query to another.
 func wired(columns []*pb.Column) (out []*pb.Column, err error) {
 	for _, c := range columns {
-		out = append(out, &pb.Column{Name: c.GetName(), Type: mapType(c.GetType(), func(t string) string {
+		out = append(out, &pb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {
 			if textTypes[t] || strings.HasPrefix(t, "ENUM(") && t == c.GetType() { // DuckDB can't print a cast to a nested ENUM
 				return "VARCHAR"
 			}
@@ -67,7 +54,7 @@ func Carry(query string, columns []*pb.Column) (carrying string, seen, wire []*p
 // Show adapts a query whose answer leaves DuckDB: values of types that Arrow lacks become text.
 func Show(query string, columns []*pb.Column) (showing string, shown []*pb.Column) {
 	for _, c := range columns {
-		shown = append(shown, &pb.Column{Name: c.GetName(), Type: mapType(c.GetType(), func(t string) string {
+		shown = append(shown, &pb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {
 			if t == "BIT" || t == "BIGNUM" || t == "TIME WITH TIME ZONE" || strings.HasPrefix(t, "UNION(") {
 				return "VARCHAR"
 			}

@@ -34,6 +34,9 @@ func Verify(ctx context.Context, q Querier, step *pb.SqlStep) error {
 		if len(parsed) > 1 {
 			return refuse("a query has several statements")
 		}
+		if traitsOf(parsed).SetsSeed && !step.GetSetsSeed() {
+			return refuse("a query sets the seed of other jobs")
+		}
 		// Unlike a user's query, a derived one may define `input`.
 		if err := checkNodes(parsed, cteNames(parsed, tables...)); err != nil {
 			return err

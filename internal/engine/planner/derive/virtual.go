@@ -12,18 +12,58 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// reach appends the virtual columns that a query names to its tables. It then rewrites the tree, so
-// that `*` and similar forms leave them out.
-func (d *deriver) reach(ctx context.Context, t any) error {
-	for _, c := range d.in.Virtual {
-		if !hasColumn(d.in.Columns, c.GetName()) && anywhere(t, func(n node) bool {
-			return len(tablesOf(n)) > 0 && mentions(n, c.GetName())
-		}) {
-			d.virtual = append(d.virtual, c)
+// reach appends the virtual columns that a query needs to its tables. A query needs one if DuckDB can't bind
+// it without, so a column, alias or table of the user's keeps its name. Reach then rewrites the tree, so that
+// `*` and similar forms leave the virtual columns out.
+func (d *deriver) reach(ctx context.Context, queries []any) error {
+	named := slices.DeleteFunc(slices.Clone(d.in.Virtual), func(c *pb.Column) bool {
+		return hasColumn(d.in.Columns, c.GetName()) || !mentions(queries, c.GetName())
+	})
+	d.setVirtual(named)
+	for _, c := range named {
+		with := d.virtual
+		if d.setVirtual(without(with, c)); !d.binds(ctx, copyValue(queries).([]any)) {
+			d.setVirtual(with)
+			d.keepAliases(ctx, queries, c)
 		}
 	}
-	d.columns = slices.Concat(d.in.Columns, d.virtual)
-	return d.hideAll(ctx, t)
+	return d.hideAll(ctx, queries)
+}
+
+func (d *deriver) setVirtual(virtual []*pb.Column) {
+	d.virtual, d.columns = virtual, slices.Concat(d.in.Columns, virtual)
+}
+
+func without(columns []*pb.Column, c *pb.Column) []*pb.Column {
+	return slices.DeleteFunc(slices.Clone(columns), func(other *pb.Column) bool { return other == c })
+}
+
+// keepAliases takes a virtual column from each SELECT that has an alias of its name, if only other parts of
+// the query need the column.
+func (d *deriver) keepAliases(ctx context.Context, queries []any, c *pb.Column) {
+	isAlias := func(item node) bool { return sameName(text(item, "alias"), c.GetName()) }
+	for _, at := range find(queries, func(n node) bool { return slices.ContainsFunc(nodes(n, "select_list"), isAlias) }) {
+		for _, table := range tablesOf(at.node) {
+			before := copyOf(table)
+			if enclose(table, without(d.virtual, c)); !d.binds(ctx, copyValue(queries).([]any)) {
+				overwrite(table, before)
+			}
+		}
+	}
+}
+
+// binds reports whether DuckDB finds all names of some queries. It consumes them.
+func (d *deriver) binds(ctx context.Context, queries []any) bool {
+	for n := range objects(queries) {
+		if text(n, "pivot_enum") != "" { // the type of a PIVOT's values doesn't exist yet
+			values := slices.Repeat([]any{integer(0)["value"]}, len(list(n, "pivot_expressions")))
+			n["pivot_enum"], n["entries"] = "", []any{node{"values": values, "star_expr": nil, "alias": ""}}
+		}
+	}
+	return d.hideAll(ctx, queries) == nil && !slices.ContainsFunc(queries, func(query any) bool {
+		_, err := d.describe(ctx, query.(node), d.columns)
+		return err != nil
+	})
 }
 
 // hideAll applies hide to a whole tree.
@@ -64,14 +104,11 @@ func tablesIn(from node) []node {
 	return nil
 }
 
-// mentions reports whether v may refer to a column of this name. A NATURAL JOIN refers to the names of
-// its other side.
+// mentions reports whether v spells a name where it may mean a column. A NATURAL JOIN may mean any.
 func mentions(v any, name string) bool {
-	natural := anywhere(v, isNatural)
 	return anywhere(v, func(n node) bool {
 		has := func(key string) bool { return hasName(elements[string](n, key), name) }
-		return has("column_names") || has("using_columns") || has("groups") ||
-			natural && (has("column_name_alias") || sameName(text(n, "alias"), name))
+		return has("column_names") || has("using_columns") || has("groups") || isNatural(n)
 	})
 }
 
@@ -90,13 +127,13 @@ func (d *deriver) hide(ctx context.Context, t any, n node) error {
 		// It groups by all columns that it doesn't name.
 		parts := maps.Clone(n)
 		delete(parts, "source")
-		d.enclose(child(n, "source"), parts)
+		enclose(child(n, "source"), slices.DeleteFunc(slices.Clone(d.virtual), func(c *pb.Column) bool { return !mentions(parts, c.GetName()) }))
 	case kind(n) == "JOIN" && isNatural(n):
 		return d.joinUsing(ctx, t, n)
 	case kind(n) == "SELECT_NODE":
 		for _, table := range tables {
 			if slices.ContainsFunc(elements[string](table, "column_name_alias"), d.isVirtual) {
-				d.enclose(table, nil) // another column has the name
+				enclose(table, nil) // another column has the name
 			} else if err := d.leaveOut(ctx, t, n, table); err != nil {
 				return err
 			}
@@ -105,14 +142,12 @@ func (d *deriver) hide(ctx context.Context, t any, n node) error {
 	return nil
 }
 
-// enclose replaces a FROM by a SELECT of `*` and of the virtual columns that parts mention.
-func (d *deriver) enclose(from node, parts any) {
+// enclose replaces a FROM by a SELECT of `*` and of some virtual columns.
+func enclose(from node, virtual []*pb.Column) {
 	inner := maps.Clone(from)
 	items := []any{star()}
-	for _, c := range d.virtual {
-		if mentions(parts, c.GetName()) {
-			items = append(items, column(c.GetName()))
-		}
+	for _, c := range virtual {
+		items = append(items, column(c.GetName()))
 	}
 	outer := subqueryRef(selectNode(items, inner), "")
 	if isTable(from) {

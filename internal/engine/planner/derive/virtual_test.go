@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
 // TestVirtual answers queries over files as DuckDB does, whose readers have the
@@ -50,9 +51,6 @@ func TestVirtual(t *testing.T) {
 		"SELECT id FROM $ ORDER BY filename DESC, id",
 		"SELECT * FROM $ WHERE filename LIKE '%1.csv' ORDER BY ALL",
 		"SELECT * FROM $ ORDER BY COLUMNS(*), filename",
-		"SELECT k AS filename FROM $ WHERE filename LIKE '%1.csv'",
-		"SELECT k AS filename FROM $ ORDER BY filename DESC, id",
-		"SELECT k AS filename FROM $ GROUP BY k HAVING filename > 'a'",
 		"SELECT * FROM (SELECT *, filename FROM $)",
 		"WITH q AS (SELECT *, filename FROM $) SELECT filename, sum(n) FROM q GROUP BY filename",
 		"SELECT filename, * FROM $ UNION ALL BY NAME SELECT * FROM $",
@@ -70,8 +68,6 @@ func TestVirtual(t *testing.T) {
 		"SELECT * FROM $ i JOIN " + z + " ON i.filename = z.filename",
 		"SELECT * FROM $ SEMI JOIN " + z + " USING (filename)",
 		"SELECT x.filename, x.* FROM $ AS x(a, b)",
-		"SELECT filename FROM $ filename",
-		"SELECT filename.k, filename FROM $ filename",
 		"SELECT (SELECT filename), * FROM $",
 		"SELECT *, list_transform([id], lambda v: v + 1), filename, (SELECT 5) FROM $",
 		"SELECT * FROM $ WHERE EXISTS (SELECT 1 FROM (VALUES ('1')) v(c) WHERE filename LIKE '%' || c || '.csv')",
@@ -110,4 +106,40 @@ func TestVirtual(t *testing.T) {
 		}
 	}
 	w.exec("DROP TABLE z; DROP TABLE want; DROP TABLE got")
+}
+
+// A query that DuckDB can answer without a virtual column has that answer.
+func TestVirtualColumnsHideNoName(t *testing.T) {
+	w := openWorld(t)
+	w.exec(`CREATE TABLE input AS FROM (VALUES (1, 'x'), (2, 'y')) t(a, k); CREATE TABLE u AS SELECT 1 AS a, 'x' AS filename`)
+	virtual := []*pb.Column{{Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
+	in := Table{Columns: w.types("input"), Virtual: virtual, PerFile: []string{"filename"}, Others: []string{"u"}}
+	for query, same := range map[string]string{ // the same query without virtual columns, if it needs one
+		`SELECT a * 100 AS "offset" FROM input WHERE "offset" > 150`:                                          "",
+		`SELECT a * 100 AS "offset", "offset" + 1 FROM input`:                                                 "",
+		"SELECT k AS filename FROM input WHERE filename = 'x'":                                                "",
+		"SELECT k AS filename, count(*) FROM input GROUP BY filename":                                         "",
+		"SELECT filename.k, filename FROM input filename":                                                     "",
+		"SELECT filename FROM input JOIN u USING (a) WHERE filename = 'x'":                                    "",
+		"FROM u NATURAL JOIN input":                                                                           "",
+		"SELECT (SELECT max(a) FROM input WHERE k = filename) FROM u":                                         "",
+		"SELECT list_transform([k], lambda filename: filename || '!') FROM input":                             "",
+		"PIVOT (SELECT a, k AS filename FROM input WHERE filename = 'x') ON a":                                "",
+		`SELECT a * 100 AS "offset", filename FROM input WHERE "offset" > 150`:                                "SELECT 200 AS offset, 'f' AS filename",
+		"SELECT input.filename AS f, u.filename AS g FROM input JOIN u USING (a)":                             "SELECT 'f' AS f, 'x' AS g",
+		`SELECT -a AS "offset" FROM input WHERE "offset" < -1 UNION ALL SELECT max("offset")::INT FROM input`: "FROM (VALUES (-2), (7)) t(\"offset\")",
+	} {
+		d, err := Derive(t.Context(), w.db, query, in)
+		if err != nil || d.FileCondition != "" || same == "" && len(d.BatchColumns) > len(in.Columns) {
+			t.Errorf("%s: %+v, %v", query, d, err)
+			continue
+		}
+		w.exec("CREATE OR REPLACE TABLE batch AS SELECT " + duckdb.NameList(d.BatchColumns) + ` FROM input, (SELECT 'f' AS filename, 7::BIGINT AS "offset")`)
+		w.exec(strings.Join(append(d.Before, "CREATE OR REPLACE TABLE got AS "+d.Whole, "CREATE OR REPLACE TABLE want AS "+cmp.Or(same, query)), ";"))
+		got, _ := w.ask(t.Context(), "FROM got")
+		want, _ := w.ask(t.Context(), "FROM want")
+		if diff := differ(want, got, false); diff != "" {
+			t.Errorf("%s: %s\nin %s", query, diff, d.Whole)
+		}
+	}
 }

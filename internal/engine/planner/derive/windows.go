@@ -24,6 +24,8 @@ type Window struct {
 	Start string
 	// Of is a query for the start of the window that its parameter is in.
 	Of string
+	// ReadsClock means that Of depends on the time of planning.
+	ReadsClock bool
 }
 
 // groups returns the groups of a query over input; nil if a row may depend on several groups.
@@ -94,7 +96,8 @@ func (g *grouping) window(ctx context.Context, key node, name string) (*Window, 
 	finite := func(micros string) string { return fmt.Sprintf("CASE WHEN isfinite(%s) THEN %s END", texts[0], micros) }
 	return &Window{
 		Time: finite(fmt.Sprintf(from.micros, texts[0])), In: finite(fmt.Sprintf(to.micros, texts[2])), Start: fmt.Sprintf(to.micros, quote(name)),
-		Of: fmt.Sprintf("SELECT CAST(%s AS VARCHAR) FROM (SELECT %s AS at)", fmt.Sprintf(to.micros, texts[1]), fmt.Sprintf(from.value, "CAST(? AS BIGINT)")),
+		Of:         fmt.Sprintf("SELECT CAST(%s AS VARCHAR) FROM (SELECT %s AS at)", fmt.Sprintf(to.micros, texts[1]), fmt.Sprintf(from.value, "CAST(? AS BIGINT)")),
+		ReadsClock: anywhere(over, isClock),
 	}, nil
 }
 

@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // SortAlias names the table in the query with which the planner sorts records by key. The user didn't
@@ -46,7 +47,7 @@ func (r *run) failure(ctx context.Context, err error) error {
 	case duckdb.KindData:
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA, "%s", withoutDerivedNames(message))
 	case duckdb.KindIO:
-		if strings.Contains(strings.ToLower(message), "no space left") {
+		if strings.Contains(sqlname.Fold(message), "no space left") {
 			return fmt.Errorf("%w (%s)", syscall.ENOSPC, message)
 		}
 	}

@@ -91,7 +91,7 @@ func newStep(s *pb.SqlStep, o Options) (processor.Step, error) { return NewEngin
 // runQuery runs a query over one batch by a step of its own.
 func runQuery(t *testing.T, a *attempt, query string, in processor.Input) ([]string, error) {
 	t.Helper()
-	return runSQL(t, a, &pb.SqlStep{Query: query}, in)
+	return runSQL(t, a, &pb.SqlStep{Query: query, Recursive: strings.HasPrefix(query, "WITH RECURSIVE")}, in)
 }
 
 // runSQL is runQuery for a step that reads files anywhere.

@@ -88,6 +88,7 @@ type instance struct {
 	dirty   bool
 	tables  map[string]loadedTable // by lowercase name
 	footers changeTimes            // of the files whose metadata DuckDB may have kept
+	now     int64                  // the time at which its clocks are frozen; 0 if they run
 
 	batchIs string        // the kind of `batch`: VIEW, TABLE, or empty if there is none
 	view    string        // the query by which `batch` reads a stream; empty if it reads none
@@ -98,6 +99,16 @@ type instance struct {
 type loadedTable struct {
 	version, columns string
 	user             *query // the last step that has read it
+}
+
+// freezeClocks makes the instance's clocks show a time. It is 0 for a query that reads no clock.
+func (i *instance) freezeClocks(ctx context.Context, now int64) error {
+	if now == 0 || now == i.now {
+		return nil
+	}
+	i.now = now
+	i.db.Forget()
+	return i.db.Exec(ctx, duckdb.FreezeClocks(now))
 }
 
 // unload drops a loaded table, if there is one.

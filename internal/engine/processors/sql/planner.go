@@ -2,6 +2,7 @@ package sql
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -31,6 +32,20 @@ func (p *Planner) Close() error {
 		return p.DB.Close()
 	}
 	return p.engine.keepSpare(p.DB)
+}
+
+// RowsAt is Rows with clocks that show a time, in microseconds since 1970. It is 0 if the query reads none.
+func (p *Planner) RowsAt(ctx context.Context, now int64, query string) ([][]string, error) {
+	if now == 0 {
+		return p.Rows(ctx, query)
+	}
+	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	var rows [][]string
+	err := p.Exec(uninterrupted, "BEGIN; "+duckdb.FreezeClocks(now))
+	if err == nil {
+		rows, err = p.Rows(ctx, query)
+	}
+	return rows, errors.Join(err, p.Exec(uninterrupted, "ROLLBACK"))
 }
 
 // NoType is the type of a column without a value.

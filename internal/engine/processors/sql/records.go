@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -133,7 +132,7 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 		i.view, i.schema = from, stream.Schema()
 	}
 	// Statements that run first may read the batch too, and a recursive query reads it repeatedly.
-	if len(r.q.step.GetBefore()) == 0 && !r.q.recursive() {
+	if len(r.q.step.GetBefore()) == 0 && !r.q.step.GetRecursive() {
 		switch reads, err := i.db.Reads(r.q.sql); {
 		case err != nil:
 			return err
@@ -144,13 +143,11 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 	return r.overTable(ctx, i, "AS "+r.narrow(ctx, i, v).sql())
 }
 
-var quotedName = regexp.MustCompile(`"[^"]*"`)
-
 // exported returns a query whose columns with a VARIANT are text, since Arrow lacks that type.
 func exported(query string, result []*pb.Column) string {
 	var texts []string
 	for _, c := range result {
-		if strings.Contains(quotedName.ReplaceAllString(c.GetType(), ""), "VARIANT") {
+		if hasVariant(c.GetType()) {
 			texts = append(texts, fmt.Sprintf("CAST(%s AS VARCHAR) AS %[1]s", duckdb.QuoteName(c.GetName())))
 		}
 	}
@@ -158,6 +155,10 @@ func exported(query string, result []*pb.Column) string {
 		return query
 	}
 	return fmt.Sprintf("SELECT * REPLACE (%s) FROM (%s\n)", strings.Join(texts, ", "), query)
+}
+
+func hasVariant(typ string) bool {
+	return typ == "VARIANT" || slices.ContainsFunc(reader.ParseNested(typ).Types, hasVariant)
 }
 
 // columnsOf returns the columns of a query's records. Only HUGEINT, which Arrow lacks, has a type.

@@ -54,7 +54,7 @@ func (s *sequence) input() processor.Input {
 
 // stageStep returns a query over `batch` and tables of stages, which all have the column n.
 func stageStep(e *Engine, query string, names ...string) processor.Step {
-	step := &pb.SqlStep{Query: query, Columns: columns("n BIGINT")}
+	step := &pb.SqlStep{Query: query, Columns: columns("n BIGINT"), Recursive: strings.HasPrefix(query, "WITH RECURSIVE")}
 	for _, name := range names {
 		step.Tables = append(step.Tables, &pb.Table{Name: name, OfStages: true, Columns: columns("n INTEGER")})
 	}
@@ -95,13 +95,6 @@ func TestTablesOfStages(t *testing.T) {
 		}
 		defer step.Close()
 	}
-}
-
-func TestAQueryMayReadOnlyTables(t *testing.T) {
-	a := newAttempt(t)
-	a.Reads = []processor.Read{{Table: "a", Parts: (&sequence{to: 4}).parts()}}
-	got, err := runSQL(t, a, &pb.SqlStep{Query: "SELECT sum(n) FROM a", Tables: []*pb.Table{{Name: "a", OfStages: true}}}, processor.Input{Format: pb.Format_FORMAT_ARROW})
-	wantRows(t, got, err, "6")
 }
 
 func TestPartitionsCountOnceAndKeepTheirErrors(t *testing.T) {

@@ -41,9 +41,6 @@ type query struct {
 	closed  atomic.Bool
 }
 
-// recursive reports whether the query may scan a table once for each iteration.
-func (q *query) recursive() bool { return strings.Contains(strings.ToLower(q.sql), "recursive") }
-
 // Run runs the query over one batch.
 func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	r := &run{q: q, a: a, in: in, out: out, columns: q.step.GetColumns()}
@@ -91,15 +88,14 @@ func (r *run) batch(ctx context.Context) error {
 
 // empty runs the query over no records, since an aggregate has an answer even then. If the columns
 // are unknown, a query over a micro-batch has no answer. One over the whole input, which has
-// statements that run before it, gets a placeholder column. So does one that reads only other tables.
+// statements that run before it, gets a placeholder column.
 func (r *run) empty(ctx context.Context) error {
 	definition := cmp.Or(duckdb.ColumnList(r.columns), "json JSON")
-	onlyTables := len(r.q.step.GetTables()) > 0 && !strings.Contains(strings.ToLower(r.q.sql), "batch")
-	if len(r.columns) == 0 && len(r.q.step.GetBefore()) == 0 && !onlyTables {
+	if len(r.columns) == 0 && len(r.q.step.GetBefore()) == 0 {
 		return nil
 	}
 	err := r.with(ctx, kind{}, func(i *instance) error { return r.overTable(ctx, i, "("+definition+")") })
-	if err != nil && len(r.columns) == 0 && !onlyTables {
+	if err != nil && len(r.columns) == 0 {
 		return processor.Fatal("the previous stage wrote no records, so its columns are unknown: declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
 	}
 	return err
@@ -129,7 +125,12 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 		}
 	}
 	if err == nil {
-		err = r.q.engine.use(ctx, k, r.a, func(i *instance) error { return r.withTables(ctx, i, tables, use) })
+		err = r.q.engine.use(ctx, k, r.a, func(i *instance) error {
+			if err := i.freezeClocks(ctx, r.q.step.GetNowUnixMicros()); err != nil {
+				return err
+			}
+			return r.withTables(ctx, i, tables, use)
+		})
 	}
 	for _, t := range tables {
 		changed := t.check()
@@ -143,7 +144,7 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 
 // query runs the query and writes its answer. An empty batch goes first, for the columns.
 func (r *run) query(ctx context.Context, i *instance) error {
-	i.dirty = i.dirty || len(r.q.step.GetBefore()) > 0 || strings.Contains(strings.ToLower(r.q.sql), "setseed")
+	i.dirty = i.dirty || len(r.q.step.GetBefore()) > 0 || r.q.step.GetSetsSeed()
 	for _, statement := range r.q.step.GetBefore() {
 		if err := i.db.Exec(ctx, statement); err != nil {
 			return err

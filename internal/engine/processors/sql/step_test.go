@@ -34,31 +34,31 @@ func TestCSV(t *testing.T) {
 func TestSelectedColumns(t *testing.T) {
 	all := columns("key VARCHAR", "n BIGINT", "é DOUBLE", "b BOOLEAN", "d DATE", "ts TIMESTAMP", "filename VARCHAR")
 	in := csvInput(all[:6], textPart("a.csv", 0, "k,1,1.5,true,2026-01-02,2026-01-02 03:04:05.6\n,,,,,\nbad,one,2,f,,\n"))
-	for _, c := range []struct {
-		list      string
-		result    []*pb.Column
-		instances int
-	}{
-		{"*", all, 0}, {`"é", "key"`, pick(all, []int{2, 0}), 0}, {"n, filename", pick(all, []int{1, 6}), 0},
-		{"DISTINCT d", all[4:5], 1}, {"(n + 1) AS n", all[1:2], 1}, {"n AS b", columns("b BIGINT"), 1}, {"n, n", columns("n BIGINT", "n_1 BIGINT"), 1},
+	p := openPlanner(t)
+	for list, wantInstances := range map[string]int{
+		"*": 0, `"é", "key"`: 0, "N, filename": 0, "DISTINCT d": 1, "(n + 1) AS n": 1, "n AS b": 1, "n, n": 1,
 	} {
-		run := func(end string) (answer string, instances int) {
+		d, err := derive.Derive(t.Context(), p, "SELECT "+list+" FROM input", derive.Table{Columns: all})
+		if err != nil {
+			t.Fatal(err)
+		}
+		run := func(onlySelects bool) (answer string, instances int) {
 			a, out, e := newAttempt(t), collector{}, newEngine(t)
 			a.allowed = 1
-			step := e.Step(&pb.SqlStep{Query: "SELECT " + c.list + ` FROM batch AS "input"` + end, Columns: all, Result: c.result}, nil)
+			step := e.Step(&pb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns, OnlySelects: onlySelects}, nil)
 			defer step.Close()
 			if err := step.Run(t.Context(), &a.Attempt, in, &out); err != nil {
 				t.Fatal(err)
 			}
 			return fmt.Sprint(out.schema, out.rows, a.records, len(a.bad)), len(e.idle)
 		}
-		got, instances := run("")
-		if instances != c.instances {
-			t.Errorf("%s: %d instances of DuckDB, want %d", c.list, instances, c.instances)
+		got, instances := run(d.OnlySelects)
+		if instances != wantInstances {
+			t.Errorf("%s: %d instances of DuckDB, want %d", list, instances, wantInstances)
 		}
 		if instances == 0 {
-			if want, _ := run(" WHERE true"); got != want {
-				t.Errorf("%s: got %s, want %s", c.list, got, want)
+			if want, _ := run(false); got != want {
+				t.Errorf("%s: got %s, want %s", list, got, want)
 			}
 		}
 	}
@@ -77,12 +77,12 @@ func TestSelectedColumnsWithOddNames(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		want, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: d.Whole + " WHERE true", Columns: all, Result: d.ResultColumns}, in)
+		want, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns}, in)
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Run(list, func(t *testing.T) {
-			got, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns}, in)
+			got, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns, OnlySelects: d.OnlySelects}, in)
 			wantRows(t, got, err, want...)
 		})
 	}

@@ -56,7 +56,7 @@ func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
 			most = loadedParquetBytes
 		}
 		reused := !r.a.OnlyBatch && expandedBytes(t.in) <= most
-		t.loads = t.GetReloads() || t.version != "" && reused || r.q.recursive() && t.in.Format != pb.Format_FORMAT_PARQUET
+		t.loads = t.GetReloads() || t.version != "" && reused || r.q.step.GetRecursive() && t.in.Format != pb.Format_FORMAT_PARQUET
 	}
 	return tables, nil
 }

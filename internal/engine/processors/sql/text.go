@@ -2,10 +2,8 @@ package sql
 
 import (
 	"context"
-	"regexp"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -48,31 +46,18 @@ func (r *run) text(ctx context.Context) error {
 	return r.overStream(ctx, stream, v)
 }
 
-// plainSelect matches a query, as DuckDB prints it, that has only a list of names or a star. Quoted names
-// have no quote or comma, so the list can be split at its commas. The word NULL matches too, but its type isn't
-// in sameInArrow.
-var plainSelect = regexp.MustCompile(`^SELECT (\*|(?:(?:[a-zA-Z_]\w*|"[^",]+"), )*(?:[a-zA-Z_]\w*|"[^",]+")) FROM batch AS "?input"?$`)
-
 // sameInArrow are types whose Arrow columns are the same from the text reader and from DuckDB.
 var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP"}
 
 // selected returns the columns of a query that only selects columns, and so needs no DuckDB; nil
 // for other queries.
 func (r *run) selected() (columns []*pb.Column) {
-	match, result := plainSelect.FindStringSubmatch(r.q.sql), r.q.step.GetResult()
-	if match == nil || len(r.q.step.GetBefore()) > 0 {
+	if !r.q.step.GetOnlySelects() {
 		return nil
 	}
-	names := format.NamesOf(r.columns)
-	if match[1] != "*" {
-		names = strings.Split(strings.ReplaceAll(match[1], `"`, ""), ", ")
-	}
-	if len(names) != len(result) {
-		return nil
-	}
-	for i, name := range names {
-		c := format.Find(r.columns, name)
-		if c == nil || c.GetName() != result[i].GetName() || c.GetType() != result[i].GetType() || !slices.Contains(sameInArrow, c.GetType()) {
+	for _, want := range r.q.step.GetResult() {
+		c := format.Find(r.columns, want.GetName())
+		if c.GetName() != want.GetName() || c.GetType() != want.GetType() || !slices.Contains(sameInArrow, c.GetType()) {
 			return nil
 		}
 		columns = append(columns, c)

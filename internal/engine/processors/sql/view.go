@@ -2,7 +2,7 @@ package sql
 
 import (
 	"fmt"
-	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // view is a table as a view of a stream.
@@ -45,32 +46,35 @@ func (v view) selectFrom(stream string) string {
 	return fmt.Sprintf("SELECT %s FROM %s", strings.Join(list, ", "), stream)
 }
 
-var textType = regexp.MustCompile(`^(|VARCHAR( .*)?|JSON|VARIANT)$`)
+// textTypes take any text as it is. The empty type is the stream's own.
+var textTypes = []string{"", "VARCHAR", "JSON", "VARIANT"}
 
 // isUnparsed reports whether a column arrives as text that DuckDB must parse, such as a UUID, or
 // a list in CSV.
 func (v view) isUnparsed(c *pb.Column) bool {
+	typ, _, _ := strings.Cut(c.GetType(), " ") // without a collation
 	at := v.schema.FieldIndices(c.GetName())
-	return len(at) == 1 && v.schema.Field(at[0]).Type.ID() == arrow.STRING && !textType.MatchString(c.GetType())
+	return len(at) == 1 && v.schema.Field(at[0]).Type.ID() == arrow.STRING && !slices.Contains(textTypes, typ)
 }
 
-// roundingType matches quoted names, and the types whose cast from text rounds.
-var roundingType = regexp.MustCompile(`"[^"]*"|'[^']*'|\b(?:U?(?:TINYINT|SMALLINT|INTEGER|BIGINT)|DATE|DECIMAL\(\d+,\d+\))(?:[\[),]|$)`)
+// finerType returns a type that keeps what a cast from text to a plain type would round.
+func finerType(typ string) string {
+	var digits, places int
+	if n, _ := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &digits, &places); n == 2 {
+		return fmt.Sprintf("DECIMAL(38,%d)", places+38-digits)
+	}
+	switch typ {
+	case "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "UTINYINT", "USMALLINT", "UINTEGER", "UBIGINT":
+		return "DECIMAL(38,18)"
+	case "DATE":
+		return "TIMESTAMP"
+	}
+	return typ
+}
 
 // checked returns a text value, or fails if its cast to the column's type would fail or round.
 func checked(value string, c *pb.Column) string {
-	finer := roundingType.ReplaceAllStringFunc(c.GetType(), func(found string) string {
-		var digits, places int
-		switch n, _ := fmt.Sscanf(found, "DECIMAL(%d,%d)", &digits, &places); {
-		case found[0] == '"' || found[0] == '\'':
-			return found
-		case n == 2:
-			return fmt.Sprintf("DECIMAL(38,%d)", places+38-digits) + found[strings.IndexByte(found, ')')+1:]
-		case strings.HasPrefix(found, "DATE"):
-			return "TIMESTAMP" + found[len("DATE"):]
-		}
-		return "DECIMAL(38,18)" + strings.TrimLeft(found, "ABCDEFGHIJKLMNOPQRSTUVWXYZ")
-	})
+	finer := reader.MapType(c.GetType(), finerType)
 	fits := fmt.Sprintf("TRY(CAST(%s AS %s) IS NULL) IS NOT NULL", value, c.GetType())
 	if finer != c.GetType() {
 		fits = fmt.Sprintf("TRY(CAST(CAST(%s AS %s) AS %s) IS NOT DISTINCT FROM CAST(%[1]s AS %[3]s))", value, c.GetType(), finer)

@@ -1,0 +1,34 @@
+package cli
+
+import "testing"
+
+// The names that Millrace adds hide none of the user's, and all batches see one time.
+func TestNamesAndClocks(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{
+		"t.csv": "a,b\n1,30\n2,20\n3,10\n4,1000\n5,1000\n6,1000\n7,1000\n", "u.csv": "a,today\n2,2020-01-01\n3,2020-01-01\n",
+		"days/day=2020-01-01/x.csv": "n\n1\n", "days/day=2999-01-01/x.csv": "n\n2\n",
+		"own/1.csv": "filename\nx\n", "own/2.csv": "filename\nx\n",
+		"i.csv": "d,h\n0,30\n0,50\n1,0\n1,1\n",
+	})
+	for _, c := range []struct{ input, query, want, note string }{
+		{"t.csv", "SELECT count(*) AS n FROM input JOIN 'u.csv' USING (a) WHERE today < DATE '2021-01-01'", "n\n2\n", ""},
+		{"t.csv", `SELECT a*100 AS "offset" FROM input WHERE "offset" BETWEEN 50 AND 250`, "offset\n100\n200\n", ""},
+		{"own", "SELECT count(*) AS n FROM input WHERE filename = 'x'", "n\n2\n", ""},
+		{"t.csv", "SELECT count(DISTINCT (a > 0, now(), current_localtimestamp(), ago(INTERVAL 1 DAY))::VARCHAR) AS n FROM input", "n\n1\n", ""},
+		{"days", "SELECT n FROM input WHERE day > current_date", "n\n2\n", ": 1 record,"},
+		{"i.csv", "SELECT h FROM input ORDER BY to_days(d::INT) + to_hours(h)", "h\n0\n1\n30\n50\n", ""},
+		{"t.csv", "WITH RECURSIVE r(n) AS (SELECT 1 UNION SELECT a + 1 FROM r, input WHERE a = n) SELECT max(n) AS n FROM r", "n\n8\n", ""},
+	} {
+		w.want(w.run("", "run", "--batches", "3", "--partitions", "2", "--sql", c.query, c.input), 0, c.want, c.note)
+	}
+}
+
+// DuckDB ignores the case of ASCII letters only.
+func TestNamesThatDifferInAnUmlaut(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "Ö,ö\n1,2\n"})
+	w.want(w.run("", "run", "-q", "--types", "ö DOUBLE", "--sql", "FROM input", "a.csv"), 0, "Ö,ö\n1,2.0\n")
+	w.want(w.run("", "run", "-q", "--partition-by", "ö", "--sql", "FROM input", "a.csv", "-o", "out"), 0, "")
+	w.want(w.run("", "run", "-q", "--sql", "FROM input", "out"), 0, "Ö,ö\n1,2\n")
+}

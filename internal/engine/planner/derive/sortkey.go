@@ -1,0 +1,90 @@
+package derive
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// sortTerm is a term of ORDER BY over a plain column.
+type sortTerm struct {
+	column, collation      string
+	descending, nullsFirst bool
+}
+
+// newSortTerm returns a term with the direction of one in a parse tree.
+func newSortTerm(column, collation string, order node) sortTerm {
+	return sortTerm{column, collation, kind(order) == "DESCENDING", text(order, "null_order") == "NULLS FIRST"}
+}
+
+// printTerms returns terms as SQL.
+func printTerms(terms []sortTerm) string {
+	texts := make([]string, len(terms))
+	for i, t := range terms {
+		if texts[i] = quote(t.column); t.collation != "" {
+			texts[i] += " COLLATE " + t.collation
+		}
+		if t.descending {
+			texts[i] += " DESC"
+		}
+		if t.nullsFirst {
+			texts[i] += " NULLS FIRST"
+		}
+	}
+	return strings.Join(texts, ", ")
+}
+
+// rangeTypes are the types whose sort keys are known to be in the order of ORDER BY, also in lists, structs and
+// maps. TestEveryTypeAsAKey has each of them.
+var rangeTypes = []string{
+	"BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "UTINYINT", "USMALLINT", "UINTEGER", "UBIGINT", "UHUGEINT",
+	"BIGNUM", "FLOAT", "DOUBLE", "DECIMAL", "VARCHAR", "JSON", "BLOB", "BIT", "UUID", "ENUM", "DATE", "TIME", "TIME_NS",
+	"TIME WITH TIME ZONE", "INTERVAL", "TIMESTAMP", "TIMESTAMP_S", "TIMESTAMP_MS", "TIMESTAMP_NS", "TIMESTAMP WITH TIME ZONE",
+}
+
+// normalizers are the functions that ORDER BY applies before it makes a sort key. It doesn't apply them inside
+// lists, structs and maps.
+var normalizers = map[string]string{"INTERVAL": "normalized_interval", "TIME WITH TIME ZONE": "timetz_byte_comparable"}
+
+func isRangeType(typ string) bool {
+	if n := reader.ParseNested(typ); n.Kind != "" {
+		return !slices.ContainsFunc(n.Types, func(part string) bool { return !isRangeType(part) })
+	}
+	name, _, _ := strings.Cut(typ, "(")
+	return slices.Contains(rangeTypes, name)
+}
+
+// canSortBy reports whether some terms can be the key of a range exchange.
+func (r *Relation) canSortBy(terms []sortTerm) bool {
+	return len(terms) > 0 && !slices.ContainsFunc(terms, func(t sortTerm) bool {
+		return t.collation != "" || !isRangeType(format.Find(r.Columns, t.column).GetType())
+	})
+}
+
+// sortBy makes a table's stage write each row's sort key.
+func (r *Relation) sortBy(terms []sortTerm) {
+	var arguments []string
+	for _, t := range terms {
+		value, order, nulls := r.restored(t.column), "ASC", "NULLS LAST"
+		if normalize := normalizers[format.Find(r.Columns, t.column).GetType()]; normalize != "" {
+			value = normalize + "(" + value + ")"
+		}
+		if t.descending {
+			order = "DESC"
+		}
+		if t.nullsFirst {
+			nulls = "NULLS FIRST"
+		}
+		arguments = append(arguments, value, quoteText(order+" "+nulls))
+	}
+	r.keyBy(SortKey(arguments...), "BLOB")
+}
+
+// SortKey returns an expression for a BLOB that sorts like some values. The arguments are pairs of a
+// value and a quoted order, such as 'ASC NULLS LAST'. The empty string at the end keeps DuckDB from
+// returning a short key as an integer.
+func SortKey(arguments ...string) string {
+	return "create_sort_key(" + strings.Join(arguments, ", ") + ", '', 'ASC NULLS LAST')"
+}

@@ -1,0 +1,60 @@
+//go:build cgo
+
+package derive
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// keyValues has, for each type, values that are equal but differ in their bytes, or that sort unlike their bytes.
+var keyValues = map[string]string{
+	"BOOLEAN": "true|false", "TINYINT": "-128|1|127", "SMALLINT": "-256|1|256", "INTEGER": "-256|1|256", "BIGINT": "-256|1|256",
+	"UTINYINT": "1|128|255", "USMALLINT": "1|256|65535", "UINTEGER": "1|256|4294967295", "UBIGINT": "1|256|18446744073709551615",
+	"HUGEINT": "-1|0|18446744073709551616", "UHUGEINT": "0|1|340282366920938463463374607431768211455",
+	"BIGNUM": "-0|0|-1|-256|255|256", "DECIMAL(20,2)": "-0.01|9.5|10",
+	"FLOAT": "-0.0|0.0|nan|-nan|inf|-inf|-1", "DOUBLE": "-0.0|0.0|nan|-nan|inf|-inf|-1",
+	"VARCHAR": "|a|A|é|a ", "JSON": "1| 1|{}|10|9", "BLOB": `|\x00|\x01|\x00\x00|\xFF`, "BIT": "0|00|1|01|111111111", "ENUM('z', 'a')": "a|z",
+	"UUID": "00000000-0000-0000-0000-000000000000|ffffffff-0000-0000-0000-000000000000|7fffffff-0000-0000-0000-000000000000",
+	"DATE": "infinity|-infinity|1969-12-31|10000-01-01", "TIME": "24:00:00|00:00:00", "TIME_NS": "10:00:00.000000001|10:00:00",
+	"TIME WITH TIME ZONE": "10:00:00+02|08:00:00+00|09:00:00+00|23:00:00-05|01:00:00+05|00:00:00+00",
+	"INTERVAL":            "30 hours|50 hours|1 day 6 hours|1 day|24 hours|1 month|30 days|1 day -25 hours|-1 hour|1 month -1 day",
+	"TIMESTAMP":           "infinity|1969-12-31|2020-01-01", "TIMESTAMP_S": "1969-12-31|2020-01-01", "TIMESTAMP_MS": "1969-12-31|2020-01-01",
+	"TIMESTAMP_NS": "1969-12-31|2020-01-01", "TIMESTAMP WITH TIME ZONE": "2020-01-01 10:00:00+02|2020-01-01 08:00:00+00|2020-01-01 09:00:00+00",
+}
+
+// An exchange keeps the order of ORDER BY, and brings equal keys together.
+func TestEveryTypeAsAKey(t *testing.T) {
+	t.Parallel()
+	f, untested := &fleet{world: openWorld(t)}, slices.Clone(rangeTypes)
+	for typ, values := range keyValues {
+		name, _, _ := strings.Cut(typ, "(")
+		untested = slices.DeleteFunc(untested, func(listed string) bool { return listed == name })
+		keys := []string{"x"}
+		if normalizers[typ] != "" || typ == "DOUBLE" {
+			keys = append(keys, "[x]", "{'a': x}")
+		}
+		for _, key := range keys {
+			f.exec(fmt.Sprintf("CREATE OR REPLACE TABLE input AS SELECT id, %s AS k FROM (SELECT id, CAST(v AS %s) AS x FROM unnest(split(%s, '|') || [NULL]) WITH ORDINALITY t(v, id))",
+				key, typ, quoteText(values)))
+			f.use(map[string]int64{"input": 60000}, "input")
+			for _, query := range []string{"SELECT id FROM input ORDER BY k DESC NULLS FIRST, id", "SELECT min(id), count(*) FROM input GROUP BY k"} {
+				want, err := f.ask(t.Context(), query)
+				if err != nil {
+					t.Fatal(err)
+				}
+				stages, reason := f.spread(f.derive(query), Fleet{Partitions: 3})
+				if len(stages) == 0 || endsSorted(query) && !stages[0].Keyed {
+					t.Errorf("%s of %s: %s has no exchange: %s", key, typ, query, reason)
+				} else if diff := differ(want, f.run(stages, 3), endsSorted(query)); diff != "" {
+					t.Errorf("%s of %s: %s: %s", key, typ, query, diff)
+				}
+			}
+		}
+	}
+	if len(untested) > 0 {
+		t.Errorf("no values for %q", untested)
+	}
+}

@@ -1,0 +1,49 @@
+package derive
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// Traits is what the steps of a query need to know about it. SqlStep has a field for each.
+type Traits struct {
+	// ReadsClock means that the query may call a function such as now.
+	ReadsClock bool
+	// Recursive means that it has a recursive WITH query.
+	Recursive bool
+	// SetsSeed means that it calls setseed.
+	SetsSeed bool
+}
+
+func traitsOf(queries []any) (t Traits) {
+	for n := range objects(queries) {
+		t.ReadsClock = t.ReadsClock || isClock(n)
+		t.Recursive = t.Recursive || kind(n) == "RECURSIVE_CTE_NODE"
+		t.SetsSeed = t.SetsSeed || functionName(n) == "setseed"
+	}
+	return t
+}
+
+// onlySelects reports whether a query gives columns of the input under their own names, each once, and does nothing
+// else.
+func (d *deriver) onlySelects(root node, result []string) bool {
+	table := child(root, "from_table")
+	isPlainTable := isData(table) && table["sample"] == nil && len(list(table, "column_name_alias")) == 0
+	if !isPlainTable || encode(root) != encode(selectNode(list(root, "select_list"), table)) {
+		return false
+	}
+	var selected []string
+	for _, item := range nodes(root, "select_list") {
+		switch name := plainName(item); {
+		case class(item) == "STAR" && plainStar(item):
+			selected = append(selected, format.NamesOf(d.in.Columns)...)
+		case name != "" && hasColumn(d.columns, name):
+			selected = append(selected, name)
+		default:
+			return false
+		}
+	}
+	return slices.EqualFunc(reader.Distinct(selected), result, sameName) && slices.EqualFunc(selected, result, sameName)
+}

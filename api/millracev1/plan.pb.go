@@ -821,6 +821,8 @@ type Column struct {
 	// The column is DOUBLE, but some files have it in a type with more digits. A whole
 	// number that may be rounded is an error.
 	Rounds bool `protobuf:"varint,8,opt,name=rounds,proto3" json:"rounds,omitempty"`
+	// Parquet files have decimals of more than 38 digits in the column, which DuckDB misreads.
+	WideDecimals bool `protobuf:"varint,9,opt,name=wide_decimals,json=wideDecimals,proto3" json:"wide_decimals,omitempty"`
 	// The sample's decimals, with spaces between them, if they may be version numbers. A value that
 	// equals one of them and is written differently, as 1.10 beside 1.1, doesn't fit the guessed type.
 	Versions string `protobuf:"bytes,20,opt,name=versions,proto3" json:"versions,omitempty"`
@@ -912,6 +914,13 @@ func (x *Column) GetEmpty() bool {
 func (x *Column) GetRounds() bool {
 	if x != nil {
 		return x.Rounds
+	}
+	return false
+}
+
+func (x *Column) GetWideDecimals() bool {
+	if x != nil {
+		return x.WideDecimals
 	}
 	return false
 }
@@ -3108,7 +3117,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04unit\x18\x05 \x01(\x0e2\x11.millrace.v1.UnitR\x04unit\x12\x16\n" +
 	"\x06layout\x18\x06 \x01(\fR\x06layout\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xad\x02\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xd2\x02\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -3118,7 +3127,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\aguessed\x18\x05 \x01(\bR\aguessed\x12\x14\n" +
 	"\x05whole\x18\x06 \x01(\bR\x05whole\x12\x14\n" +
 	"\x05empty\x18\a \x01(\bR\x05empty\x12\x16\n" +
-	"\x06rounds\x18\b \x01(\bR\x06rounds\x12\x1a\n" +
+	"\x06rounds\x18\b \x01(\bR\x06rounds\x12#\n" +
+	"\rwide_decimals\x18\t \x01(\bR\fwideDecimals\x12\x1a\n" +
 	"\bversions\x18\x14 \x01(\tR\bversions\x12#\n" +
 	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessedB\t\n" +
 	"\a_memberB\x0e\n" +

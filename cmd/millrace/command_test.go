@@ -163,7 +163,7 @@ func TestFunctionsThatFail(t *testing.T) {
 	w.fails(w.run("run", "--function", "nobody", "a.txt"), `"nobody"`, "ask, count, deaf, double, endless, panics, same, silent")
 	w.done(w.run("run", "-q", "--function", "silent", "a.txt"), "")
 	w.done(w.run("run", "-q", "--function", "silent", "--output", "out", "a.txt"), "")
-	if left := strings.Join(w.list("out"), " "); left != "_SUCCESS" {
+	if left := w.written("out"); len(left) > 0 {
 		t.Errorf("out holds %s", left)
 	}
 }

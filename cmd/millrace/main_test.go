@@ -7,7 +7,6 @@ package main_test
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
@@ -145,25 +144,16 @@ func (w *world) list(folder string) []string {
 	return names
 }
 
-// success is the content of an output folder's _SUCCESS file.
-type success struct {
-	Job   string   `json:"job"`
-	Files []string `json:"files"`
-}
-
-// written checks that an output folder holds exactly the files that its _SUCCESS lists. It returns their
-// contents, in order.
+// written checks that an output folder has an empty _SUCCESS. It returns the contents of the other files, in
+// order.
 func (w *world) written(folder string) []string {
 	w.Helper()
-	var mark success
-	if err := json.Unmarshal([]byte(w.read(folder+"/_SUCCESS")), &mark); err != nil {
-		w.Fatal(err)
+	if mark := w.read(folder + "/_SUCCESS"); mark != "" {
+		w.Errorf("_SUCCESS holds %q", mark)
 	}
-	if there := w.list(folder); !slices.Equal(there, append([]string{"_SUCCESS"}, mark.Files...)) {
-		w.Errorf("%s holds %q, and its _SUCCESS lists %q", folder, there, mark.Files)
-	}
-	texts := make([]string, len(mark.Files))
-	for i, name := range mark.Files {
+	names := slices.DeleteFunc(w.list(folder), func(name string) bool { return strings.HasPrefix(name, "_SUCCESS") })
+	texts := make([]string, len(names))
+	for i, name := range names {
 		texts[i] = w.read(filepath.Join(folder, name))
 	}
 	return texts

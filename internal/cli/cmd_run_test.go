@@ -339,7 +339,7 @@ func TestOutputNamesSetTheFormat(t *testing.T) {
 	w.want(w.run("", "run", "-q", "--command", "cat", "out/a.json.gz"), 0, "{\"x\":1}\n")
 }
 
-// wantFiles checks all files below a folder, and that _SUCCESS lists them.
+// wantFiles checks all files below a folder, and its empty _SUCCESS.
 func (w *world) wantFiles(folder string, want map[string]string) {
 	w.Helper()
 	got := map[string]string{}
@@ -351,11 +351,10 @@ func (w *world) wantFiles(folder string, want map[string]string) {
 		}
 		return err
 	})
-	var success struct{ Files []string }
-	if err := json.Unmarshal([]byte(got["_SUCCESS"]), &success); err != nil || !slices.Equal(success.Files, slices.Sorted(maps.Keys(want))) {
-		w.Errorf("_SUCCESS says %q, %v", got["_SUCCESS"], err)
+	if mark, ok := got["_SUCCESS"]; !ok || mark != "" {
+		w.Errorf("_SUCCESS is missing, or holds %q", mark)
 	}
-	delete(got, "_SUCCESS")
+	maps.DeleteFunc(got, func(name, text string) bool { return strings.HasPrefix(name, "_SUCCESS") && text == "" })
 	if err != nil || !maps.Equal(got, want) {
 		w.Errorf("%s holds %q, want %q (%v)", folder, got, want, err)
 	}

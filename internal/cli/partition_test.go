@@ -20,7 +20,7 @@ func (w *world) partitions(folder string) map[string]string {
 	w.Helper()
 	found, root := map[string]string{}, os.DirFS(filepath.Join(w.dir, folder))
 	err := fs.WalkDir(root, ".", func(name string, entry fs.DirEntry, err error) error {
-		if err != nil || entry.IsDir() || name == "_SUCCESS" {
+		if err != nil || entry.IsDir() || strings.HasPrefix(name, "_SUCCESS") {
 			return err
 		}
 		if _, twice := found[path.Dir(name)]; twice {
@@ -63,11 +63,12 @@ func TestEachValueGetsOneFileInSourceOrder(t *testing.T) {
 	}
 }
 
-// oddValues are SQL literals with their folder names. The names match DuckDB's, except for texts that spell NULL.
+// oddValues are SQL literals with their folder names. The names match DuckDB's, except for letters beyond ASCII
+// and texts that spell NULL.
 var oddValues = [][2]string{
 	{"NULL", "__HIVE_DEFAULT_PARTITION__"}, {"''", ""}, {"'null'", "%6Eull"}, {"'__HIVE_DEFAULT_PARTITION__'", "%5F_HIVE_DEFAULT_PARTITION__"},
-	{"'../../x'", "..%2F..%2Fx"}, {"'..'", ".."}, {"'a=b'", "a%3Db"}, {"'50%'", "50%25"}, {"'%41'", "%2541"}, {"'é +'", "%C3%A9%20%2B"},
-	{"chr(10) || chr(1)", "%0A%01"}, {"'x.gz'", "x.gz"},
+	{"'../../x'", "..%2F..%2Fx"}, {"'..'", ".."}, {"'a=b'", "a%3Db"}, {"'50%'", "50%25"}, {"'%41'", "%2541"}, {"'é +'", "é%20%2B"},
+	{"chr(10) || chr(1) || chr(8238)", "%0A%01%E2%80%AE"}, {"'x.gz'", "x.gz"},
 }
 
 func TestOddValuesAreReadBack(t *testing.T) {
@@ -120,6 +121,8 @@ func TestPartitionsOfEveryKindOfResult(t *testing.T) {
 		{[]string{"--sql=FROM input WHERE n > 9"}, nil},
 		{[]string{"--sql=SELECT k, sum(n) FROM input GROUP BY k", "--output-format=lines", "--partitions=2"}, map[string]string{"k=a": "4\n", "k=b": "2\n"}},
 		{[]string{"--sql=SELECT if(n = 2, '-0.0', '0.0')::DOUBLE AS k, n FROM input"}, map[string]string{"k=0.0": "n\n1\n3\n", "k=-0.0": "n\n2\n"}},
+		{[]string{"--sql=SELECT ['nan', '1', '-nan'][n]::DOUBLE AS k, n FROM input"}, map[string]string{"k=nan": "n\n1\n3\n", "k=1.0": "n\n2\n"}},
+		{[]string{"--sql=SELECT ['nan', 'a', '-nan'][n] AS k, n FROM input"}, map[string]string{"k=nan": "n\n1\n", "k=a": "n\n2\n", "k=-nan": "n\n3\n"}},
 		{[]string{"--sql=" + odd}, map[string]string{"k=a": "e,h,b,i,h_1\nx,42535295865117307932921825928971026432,101,1 month,1\n"}},
 	} {
 		out := fmt.Sprint("out", i)

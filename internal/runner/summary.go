@@ -3,6 +3,7 @@ package runner
 import (
 	"io/fs"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -27,7 +28,7 @@ func (r *run) summarize(job *pb.Job) {
 // the folder.
 func countResultFiles(folder string) (files int64) {
 	err := filepath.WalkDir(folder, func(_ string, entry fs.DirEntry, err error) error {
-		if err == nil && !entry.IsDir() && entry.Name() != sink.SuccessMark {
+		if err == nil && !entry.IsDir() && !strings.HasPrefix(entry.Name(), sink.SuccessMark) {
 			files++
 		}
 		return err

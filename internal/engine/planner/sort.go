@@ -80,8 +80,11 @@ func (b *builder) sortLines(ctx context.Context) error {
 	return nil
 }
 
-// partitionBy sorts the result by the columns that name its folders, if there are any. The key is the bytes
-// of each value's text, because 0.0 and -0.0, or a and A in a collation, are equal but get different folders.
+// folderKey is the sort key of a column that names folders: the bytes of each value's text. 0.0 and -0.0, or
+// a and A in a collation, are equal but get different folders. All NaNs get one, whatever their sign.
+const folderKey = `encode(CASE WHEN regexp_matches(typeof(%[1]s), 'FLOAT|DOUBLE') THEN replace(CAST(%[1]s AS VARCHAR), '-nan', 'nan') ELSE CAST(%[1]s AS VARCHAR) END)`
+
+// partitionBy sorts the result by the columns that name its folders, if there are any.
 func (b *builder) partitionBy(ctx context.Context, names []string) error {
 	if len(names) == 0 {
 		return nil
@@ -96,7 +99,7 @@ func (b *builder) partitionBy(ctx context.Context, names []string) error {
 	}
 	keys := make([]string, len(names))
 	for i, name := range names {
-		keys[i] = fmt.Sprintf("encode(CAST(%s AS VARCHAR))", duckdb.QuoteName(name))
+		keys[i] = fmt.Sprintf(folderKey, duckdb.QuoteName(name))
 	}
 	label := strings.Join(names, ", ")
 	if err := b.sortBy(ctx, keys, label); err != nil {

@@ -74,7 +74,7 @@ func checkName(name, input string) error {
 	switch {
 	case name == ".", !filepath.IsLocal(name):
 		why = "is not below the output folder"
-	case first == SuccessMark, strings.HasPrefix(first, stagingPrefix):
+	case strings.HasPrefix(first, SuccessMark), strings.HasPrefix(first, stagingPrefix):
 		why = "is a name that Millrace reserves"
 	}
 	for part := range strings.SplitSeq(name, "/") {

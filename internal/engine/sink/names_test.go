@@ -62,7 +62,7 @@ func TestEachInputHasItsFile(t *testing.T) {
 	if err := f.Place(t.Context(), listed(t, f, w.info)); err != nil {
 		t.Fatal(err)
 	}
-	if got := tree(t, f.path); got != `_SUCCESS={"job":"j","files":["a.txt"]} a.txt= ` {
+	if got := tree(t, f.path); got != `_SUCCESS= _SUCCESS-j= a.txt= ` {
 		t.Errorf("the folder holds %s", got)
 	}
 }

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -145,21 +147,24 @@ func (p *partitioner) endFile() error {
 	return p.encoder.Close()
 }
 
-// appendFolder appends the name of a value's folder. It escapes the value as in a URL, like DuckDB. Of a text
-// that readers would take for NULL, it also escapes the first byte.
+// appendFolder appends the name of a value's folder. It escapes the value as in a URL, like DuckDB, but keeps
+// printable characters beyond ASCII, because Spark decodes each escaped byte as a character. Of a text that
+// readers would take for NULL, it also escapes the first byte.
 func appendFolder(to []byte, column string, value []byte, null bool) []byte {
 	to = append(append(to, column...), '=')
 	if null {
 		return append(to, format.NullFolder...)
 	}
 	spellsNull := format.IsNullFolder(string(value))
-	for i, c := range value {
-		if isUnreserved(c) && (i > 0 || !spellsNull) {
-			to = append(to, c)
-		} else {
-			const hex = "0123456789ABCDEF"
-			to = append(to, '%', hex[c>>4], hex[c&15])
+	for i := 0; i < len(value); {
+		c := value[i]
+		r, size := utf8.DecodeRune(value[i:])
+		if isUnreserved(c) && (i > 0 || !spellsNull) || size > 1 && unicode.IsGraphic(r) {
+			to, i = append(to, value[i:i+size]...), i+size
+			continue
 		}
+		const hex = "0123456789ABCDEF"
+		to, i = append(to, '%', hex[c>>4], hex[c&15]), i+1
 	}
 	return to
 }

@@ -3,7 +3,6 @@ package sink
 import (
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -146,19 +145,30 @@ func (f *Folder) mark(ctx context.Context, staging, to string, list *pb.CommitLi
 	if err := f.checkPlaced(ctx, to, list); err != nil {
 		return err
 	}
-	path := filepath.Join(staging, SuccessMark+rand.Text())
-	file, err := f.roots.Create(path)
-	if err == nil {
-		_, err = file.Write(f.success(list))
-		err = errors.Join(err, file.Sync(), file.Close())
+	var err error
+	if receipt, isOutput := f.receipt(list); !isOutput {
+		err = f.placeEmpty(staging, to, receipt)
 	}
 	if err == nil {
-		err = f.roots.Rename(path, filepath.Join(to, SuccessMark))
+		err = f.placeEmpty(staging, to, SuccessMark)
 	}
-	if err = errors.Join(err, f.sync(to)); err != nil {
+	if err != nil {
 		return fmt.Errorf("mark the output as complete: %w", err)
 	}
 	return nil
+}
+
+// placeEmpty makes an empty file in the staging folder, and moves it into place.
+func (f *Folder) placeEmpty(staging, to, name string) error {
+	path := filepath.Join(staging, SuccessMark+rand.Text())
+	file, err := f.roots.Create(path)
+	if err == nil {
+		err = errors.Join(file.Sync(), file.Close())
+	}
+	if err == nil {
+		err = f.roots.Rename(path, filepath.Join(to, name))
+	}
+	return errors.Join(err, f.sync(to))
 }
 
 // checkPlaced checks that every file is in place, and syncs its folder.
@@ -191,24 +201,23 @@ func (f *Folder) sync(folder string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// success returns the content of the success mark, which is unique to the job.
-func (f *Folder) success(list *pb.CommitList) []byte {
-	content := struct {
-		Job   string   `json:"job"`
-		Files []string `json:"files"`
-	}{f.job, make([]string, len(list.GetFiles()))}
-	for i, file := range list.GetFiles() {
-		content.Files[i] = file.GetName()
+// receipt returns the file that tells this job's success mark from an earlier job's. Its name has the job's
+// ID. It is the first numbered output file, or else an empty file beside the mark.
+func (f *Folder) receipt(list *pb.CommitList) (name string, isOutput bool) {
+	if files := list.GetFiles(); len(files) > 0 && f.pattern == "" {
+		return files[0].GetName(), true
 	}
-	text, err := json.MarshalIndent(content, "", " ")
-	if err != nil {
-		panic(err) // strings always encode
-	}
-	return append(text, '\n')
+	return SuccessMark + "-" + f.job, false
 }
 
-// succeeded reports whether a folder has this job's success mark.
+// succeeded reports whether a folder has this job's success mark. A commit removes the old mark before it
+// places any file. So a mark that exists after the receipt has appeared is not an earlier job's.
 func (f *Folder) succeeded(folder string, list *pb.CommitList) bool {
-	text, err := f.roots.ReadFile(filepath.Join(folder, SuccessMark))
-	return err == nil && string(text) == string(f.success(list))
+	receipt, _ := f.receipt(list)
+	for _, name := range []string{receipt, SuccessMark} {
+		if _, err := f.roots.Lstat(filepath.Join(folder, name)); err != nil {
+			return false
+		}
+	}
+	return true
 }

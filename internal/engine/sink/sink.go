@@ -27,7 +27,8 @@ import (
 const (
 	// stagingPrefix begins the staging folder's name. Readers of data folders skip such names.
 	stagingPrefix = "_millrace-"
-	// SuccessMark is the file that lists the output files once all are in place.
+	// SuccessMark is the file that appears once all output files are in place. It is empty, because Polars
+	// would read it as data otherwise. It also begins the name of a job's receipt: see Folder.receipt.
 	SuccessMark = "_SUCCESS"
 )
 
@@ -39,7 +40,6 @@ type files interface {
 	Lstat(path string) (fs.FileInfo, error)
 	Open(path string) (*os.File, error)
 	ReadDir(path string) ([]fs.DirEntry, error)
-	ReadFile(path string) ([]byte, error)
 	Create(path string) (*os.File, error)
 	Mkdir(path string) error
 	MkdirAll(path string) error

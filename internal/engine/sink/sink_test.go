@@ -130,7 +130,7 @@ func TestCommitShowsOnlyWinners(t *testing.T) {
 		if err := f.Place(t.Context(), list); err != nil {
 			t.Fatal(err)
 		}
-		want := `deep/out/_SUCCESS={"job":"j","files":["part-j-00000.csv","part-j-00001.csv"]} deep/out/part-j-00000.csv=a deep/out/part-j-00001.csv=bc `
+		want := `deep/out/_SUCCESS= deep/out/part-j-00000.csv=a deep/out/part-j-00001.csv=bc `
 		if got := tree(t, around); got != want {
 			t.Errorf("there are %s, want %s", got, want)
 		}
@@ -155,7 +155,7 @@ func TestAnEmptyResult(t *testing.T) {
 	if err := f.Place(t.Context(), listed(t, f)); err != nil {
 		t.Fatal(err)
 	}
-	if got := tree(t, f.path); got != `_SUCCESS={"job":"j","files":[]} ` {
+	if got := tree(t, f.path); got != `_SUCCESS= _SUCCESS-j= ` {
 		t.Errorf("the folder holds %s", got)
 	}
 }
@@ -392,4 +392,13 @@ func filesOf(t *testing.T, o *pb.Output) ([]*pb.OutputFile, error) {
 		return nil, err
 	}
 	return decode(frames.Bytes(), nil)
+}
+
+// A reader of out/**/*.csv must not find the files of attempts, which may never be committed.
+func TestStagedFilesHaveNoExtension(t *testing.T) {
+	path := t.TempDir()
+	written(t, planned(t, "j", &pb.FileSink{Folder: path}), "a", "text")
+	if got := tree(t, path); !strings.Contains(got, "=text") || strings.Contains(got, ".csv") {
+		t.Errorf("the folder holds %s", got)
+	}
 }

@@ -70,10 +70,10 @@ var worlds = map[string]struct {
 	pattern string
 	want    string
 }{
-	"new":                {nil, "", `out/_SUCCESS={"job":"j","files":["part-j-00000.csv","part-j-00001.csv"]} out/part-j-00000.csv=a out/part-j-00001.csv=b `},
-	"new, named":         {nil, "{dir}/{name}", `out/_SUCCESS={"job":"j","files":["a","x/b"]} out/a=a out/x/b=b `},
-	"overwritten":        {[]string{"out/_SUCCESS", "out/old", "out/part-00000.csv", "out/deep/old"}, "", `out/_SUCCESS={"job":"j","files":["part-j-00000.csv","part-j-00001.csv"]} out/part-j-00000.csv=a out/part-j-00001.csv=b `},
-	"overwritten, named": {[]string{"out/_SUCCESS", "out/a/old", "out/x", "out/y"}, "{dir}/{name}", `out/_SUCCESS={"job":"j","files":["a","x/b"]} out/a=a out/x/b=b `},
+	"new":                {nil, "", `out/_SUCCESS= out/part-j-00000.csv=a out/part-j-00001.csv=b `},
+	"new, named":         {nil, "{dir}/{name}", `out/_SUCCESS= out/_SUCCESS-j= out/a=a out/x/b=b `},
+	"overwritten":        {[]string{"out/_SUCCESS", "out/old", "out/part-00000.csv", "out/deep/old"}, "", `out/_SUCCESS= out/part-j-00000.csv=a out/part-j-00001.csv=b `},
+	"overwritten, named": {[]string{"out/_SUCCESS", "out/a/old", "out/x", "out/y"}, "{dir}/{name}", `out/_SUCCESS= out/_SUCCESS-j= out/a=a out/x/b=b `},
 }
 
 // begin brings a world to where its files are to be placed.

@@ -37,9 +37,9 @@ type Writer struct {
 }
 
 // Begin starts an attempt's output, if this worker sees the planned folder. The attempt's name must be
-// unique.
+// unique. Staged files have no extension, so that a pattern such as out/**/*.parquet doesn't find them.
 func (f *Folder) Begin(worker, attempt string, splits []*pb.Split) (*Writer, error) {
-	info := &pb.OutputFile{Aside: attempt + f.extension, Worker: worker}
+	info := &pb.OutputFile{Aside: attempt, Worker: worker}
 	if f.pattern != "" {
 		if len(splits) != 1 {
 			return nil, processor.Fatal("a batch of %d inputs can't have a file that is named after one", len(splits))
@@ -56,7 +56,7 @@ func (w *Writer) beginPartition(folder string) error {
 		return w.folder.tooManyPartitions()
 	}
 	err := w.close()
-	w.info = &pb.OutputFile{Aside: fmt.Sprintf("%s.%d%s", w.attempt, len(w.files), w.folder.extension), Name: folder, Worker: w.info.GetWorker()}
+	w.info = &pb.OutputFile{Aside: fmt.Sprintf("%s.%d", w.attempt, len(w.files)), Name: folder, Worker: w.info.GetWorker()}
 	return err
 }
 

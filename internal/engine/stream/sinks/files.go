@@ -115,9 +115,10 @@ func (f *Files) isPart(name string, n int) bool {
 	return ok && (extension == "" || slices.Contains(slices.Collect(maps.Values(extensions)), extension))
 }
 
-// place moves a committed file to where readers see it.
+// place moves the last committed file to where readers see it. It was staged without its extension, so that
+// a pattern such as out/**/*.parquet finds no uncommitted file.
 func (f *Files) place(name string) error {
-	err := f.Roots.Rename(f.hidden(name), filepath.Join(f.To.GetFolder(), name))
+	err := f.Roots.Rename(f.hidden(f.stem(f.last)), filepath.Join(f.To.GetFolder(), name))
 	if errors.Is(err, os.ErrNotExist) {
 		return nil // it was moved before
 	}
@@ -135,7 +136,7 @@ func (f *Files) Commit(_ context.Context, r *Results, mark []byte) error {
 	head, base := SplitMark(mark)
 	text, err := json.Marshal(note{name, head, base})
 	if err == nil {
-		err = f.write(f.hidden(name), content)
+		err = f.write(f.hidden(f.stem(n)), content)
 	}
 	if err == nil {
 		err = f.write(f.notePath(n), bytes.NewReader(text))

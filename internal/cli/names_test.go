@@ -32,3 +32,13 @@ func TestNamesThatDifferInAnUmlaut(t *testing.T) {
 	w.want(w.run("", "run", "-q", "--partition-by", "ö", "--sql", "FROM input", "a.csv", "-o", "out"), 0, "")
 	w.want(w.run("", "run", "-q", "--sql", "FROM input", "out"), 0, "Ö,ö\n1,2\n")
 }
+
+// A file may have columns with the names that DuckDB and Millrace use internally.
+func TestInternalNames(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "file_index,filename_1,d\n1,x,1\n1,y,2\n"})
+	w.want(w.run("", "run", "-q", "--sql", "FROM input", "a.csv", "--partition-by", "d", "--output-format", "parquet", "-o", "o[1]"), 0, "")
+	w.want(w.run("", "run", "-q", "--batches", "1", "--sql", "SELECT *, filename[6:8] AS f FROM input", "o[1]"), 0, "file_index,filename_1,d,f\n1,x,1,d=1\n1,y,2,d=2\n")
+	w.want(w.run("__time,__window\n2026-01-01 10:00:01,5\n2026-01-01 10:00:02,7\n", "run", "-q", "--follow", "--format", "csv", "--output-format", "csv",
+		"--sql", "SELECT median(__window) AS m FROM input GROUP BY time_bucket(INTERVAL 1 HOUR, __time, current_date::TIMESTAMP)", "-"), 0, "m\n6.0\n")
+}

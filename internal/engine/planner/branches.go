@@ -23,8 +23,8 @@ type output struct {
 	text pb.Format
 	// columns are nil until the output is kept.
 	columns []*pb.Column
-	// lone means that one batch makes all records. United is as in builder.
-	lone, united bool
+	// oneBatch means that one batch makes all records. SpreadAnswer is as in builder.
+	oneBatch, spreadAnswer bool
 }
 
 // storedName returns the name of a stage's stored table.
@@ -87,7 +87,7 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 	default:
 		err = b.addFunction(ctx, s)
 	}
-	if n.bytes = b.sizeOf(in); b.lone && n.merges {
+	if n.bytes = b.sizeOf(in); b.isOneBatch() && n.merges {
 		n.bytes = min(n.bytes/mergeShrinks, mergedBytes)
 	}
 	return err
@@ -126,7 +126,6 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 	switch {
 	case in == b.graph.source:
 		b.scanInput()
-		b.members = nil // the stage finds its own
 		return nil
 	case in.table != nil:
 		if err := b.openSQL(ctx); err != nil {
@@ -138,10 +137,10 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 	default:
 		read := &pb.Read{Stages: slices.Clone(b.stored[sqlname.Fold(in.storedName())].stages), Mode: pb.ReadMode_READ_MODE_FORWARD}
 		b.begin(b.partitioned(read), records(in.columns))
-		if in.lone && (in.bytes < b.large() || b.deps.FleetSlots == 0 && b.large() > 0) { // no exchange would help
+		if in.oneBatch && (in.bytes < b.large() || b.deps.FleetSlots == 0 && b.large() > 0) { // no exchange would help
 			b.collect("")
 		}
-		b.united = in.united
+		b.spreadAnswer = in.spreadAnswer
 	}
 	if reader.GetSql() != "" {
 		return nil
@@ -192,7 +191,7 @@ func (b *builder) keep(ctx context.Context, n *node) error {
 	for _, c := range b.flow.columns {
 		n.columns = append(n.columns, &pb.Column{Name: c.GetName(), Type: c.GetType()})
 	}
-	n.lone, n.united = b.lone, b.united
+	n.oneBatch, n.spreadAnswer = b.isOneBatch(), b.spreadAnswer
 	b.end()
 	return b.store(ctx, n.storedName(), n.columns, stored{[]uint32{uint32(len(b.stages))}, n.bytes})
 }

@@ -27,12 +27,12 @@ func (b *builder) cut() *pb.Cut {
 // explains a cut that the job has not asked for.
 func (b *builder) settleCut(stage *pb.StagePlan) {
 	cut, fragments, reason := stage.GetCut(), b.plan.GetFragments(), ""
-	cut.Seen = b.visible || b.whole
+	cut.Seen = b.bounds != boundsHidden
 	switch ofFiles := len(fragments) == 0 || fragments[0].GetPath() != ""; {
 	case b.spec.GetSink().GetFiles().GetName() != "":
 		cut.WholeFiles, cut.MaxFiles = true, 1
 		reason = "one file per batch, because outputs are named after inputs"
-	case b.visible && cut.GetRule() == pb.CutRule_CUT_RULE_LATE && ofFiles:
+	case b.bounds == boundsMatter && cut.GetRule() == pb.CutRule_CUT_RULE_LATE && ofFiles:
 		cut.WholeFiles, cut.MaxFiles = true, cmp.Or(cut.GetMaxFiles(), 1)
 		reason = "whole files, because the stage's result depends on batch boundaries"
 	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return !f.GetWhole() }):

@@ -15,20 +15,23 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // checkpoints is how many checkpoints a stream may have.
 const checkpoints = 1 << 40
 
-// The last two columns of a windowed query's rows: the record's time, and its window's start.
-const (
-	timeColumn   = "__time"
-	windowColumn = "__window"
-)
+// timeColumns returns the last two columns of a windowed query's rows: the record's time, and its window's
+// start. Their names differ from those of the other columns.
+func timeColumns(others []*pb.Column) (time, window *pb.Column) {
+	names := reader.Distinct(append(format.NamesOf(others), "__time", "__window"))[len(others):]
+	return &pb.Column{Name: names[0], Type: "BIGINT"}, &pb.Column{Name: names[1], Type: "BIGINT"}
+}
 
 // follow plans a stream. It plans a job over the first records, and puts its steps into one StreamStep.
 func (p *planner) follow(ctx context.Context) (err error) {
@@ -75,7 +78,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	format, err := b.results(ctx)
+	resultFormat, err := b.results(ctx)
 	if err != nil {
 		return err
 	}
@@ -85,7 +88,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		stage.Steps[0].GetStream().Since = new(start.Since.UnixMicro())
 	}
 	p.plan.Stages = []*pb.StagePlan{stage}
-	p.plan.ResultColumns, p.plan.ResultFormat = b.flow.columns, format
+	p.plan.ResultColumns, p.plan.ResultFormat = b.flow.columns, resultFormat
 	p.plan.Fragments = []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: checkpoints, Records: -1}}
 	return nil
 }
@@ -94,7 +97,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 // unless the sink takes it unchanged.
 func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	python := lastOf(b.spec.GetStages()).GetPython() != ""
-	if python && (b.lone || len(b.flow.columns) > 0) { // it returns records, not text
+	if python && (b.isOneBatch() || len(b.flow.columns) > 0) { // it returns records, not text
 		err = b.table(ctx, nil)
 	}
 	want = b.resultFormat(b.spec.GetSink().GetFiles() != nil)
@@ -150,7 +153,7 @@ type followed struct {
 // addEndless adds a query that groups the records of a stream.
 func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivation) error {
 	switch {
-	case b.lone:
+	case b.isOneBatch():
 		return processor.Fatal("stage %s: in a stream, a stage can filter and change the groups of an earlier query, but not group them again", b.name)
 	case d.Groups == nil:
 		return processor.Fatal("the query needs the complete input (%s), but a stream never ends: group by time, as in GROUP BY time_bucket(INTERVAL '1 minute', ts), without a LIMIT", d.Reason)
@@ -178,8 +181,8 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 		b.kept = d.PartialColumns
 		return b.addSplit(d)
 	}
-	b.window.Start = windowColumn
-	b.kept = append(slices.Clone(b.flow.columns), &pb.Column{Name: windowColumn, Type: "BIGINT"})
+	_, window := timeColumns(b.flow.columns)
+	b.window.Start, b.kept = window.GetName(), append(slices.Clone(b.flow.columns), window)
 	b.collect(d.Reason)
 	return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
 }
@@ -225,14 +228,15 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 // plainTypes are the types without fields.
 var plainTypes = []string{"VARCHAR", "BIGINT", "DOUBLE", "BOOLEAN", "DATE", "TIMESTAMP"}
 
-// addTime adds timeColumn and windowColumn to the rows.
+// addTime adds the timeColumns to the rows.
 func (b *builder) addTime(w *derive.Window) {
 	b.window = &pb.Window{Start: w.Start, Of: w.Of}
 	if w.ReadsClock {
 		b.window.NowUnixMicros = b.clock()
 	}
-	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch", duckdb.NameList(b.flow.columns), w.Time, timeColumn, w.In, windowColumn)
-	timed := append(slices.Clone(b.flow.columns), &pb.Column{Name: timeColumn, Type: "BIGINT"}, &pb.Column{Name: windowColumn, Type: "BIGINT"})
+	time, window := timeColumns(b.flow.columns)
+	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch", duckdb.NameList(b.flow.columns), w.Time, time.GetName(), w.In, window.GetName())
+	timed := append(slices.Clone(b.flow.columns), time, window)
 	steps := b.open().GetSteps()
 	if n := len(steps); n > 0 && steps[n-1].GetSql().GetQuery() == sql.Table {
 		steps[n-1].GetSql().Query, steps[n-1].GetSql().Result = query, timed

@@ -46,7 +46,9 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 		program = command.Any // the program may be an upload, or run one
 	}
 	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
-	b.visible = b.visible || !b.lone && scansInput(b.current) // other stages don't see how the source is cut
+	if !b.isOneBatch() && scansInput(b.current) { // other stages don't see how the source is cut
+		b.reveal(boundsMatter)
+	}
 	return b.addSideTables(ctx, false)
 }
 
@@ -100,8 +102,11 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	out := flow{format: pb.Format_FORMAT_ARROW, columns: columns, python: !s.GetPythonOptions().GetBatches()}
-	b.open() // which decides b.lone
-	step.Columns, b.whole = columns, b.whole || !out.python && !b.lone
+	b.open() // a stage that collects is one batch
+	step.Columns = columns
+	if !out.python && !b.isOneBatch() {
+		b.reveal(boundsSeen)
+	}
 	if out.ununited() && b.nextReadsJSON() {
 		step.Json, out.format = true, pb.Format_FORMAT_JSON
 	}
@@ -129,7 +134,7 @@ func (b *builder) nextReadsJSON() bool {
 		want := commandOptions(b.next.GetCommandOptions(), pb.Format_FORMAT_JSON).GetInputFormat()
 		return want == pb.Format_FORMAT_JSON || want == pb.Format_FORMAT_LINES
 	}
-	return b.next.GetFunction() != "" || b.next == nil && b.spec.GetFollow() != nil && !b.lone
+	return b.next.GetFunction() != "" || b.next == nil && b.spec.GetFollow() != nil && !b.isOneBatch()
 }
 
 // ununited reports whether the flow is the undeclared results of a Python function.
@@ -194,8 +199,10 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	if len(info.Columns) > 0 {
 		result = records(info.Columns)
 	}
-	b.open() // which decides b.lone
-	b.whole = b.whole || info.Batches && !b.lone
+	b.open() // a stage that collects is one batch
+	if info.Batches && !b.isOneBatch() {
+		b.reveal(boundsSeen)
+	}
 	requires := "function:" + s.GetFunction()
 	if !info.Keyed {
 		b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
@@ -205,7 +212,7 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 		return nil
 	}
 	mapping := b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, flow{format: pb.Format_FORMAT_ARROW, sorted: true})
-	if !b.lone {
+	if !b.isOneBatch() {
 		explain(mapping, fmt.Sprintf("the values that %s emits are sorted and combined in each batch, and merged once", s.GetFunction()))
 		mapping.Combine = phase(s, pb.FunctionPhase_FUNCTION_PHASE_COMBINE)
 		b.collect("one batch: the sorted outputs are merged")

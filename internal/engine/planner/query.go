@@ -75,10 +75,12 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 		return err
 	case len(stages) > 0:
 		return b.addSpread(ctx, d, stages, tables[0])
-	case b.lone:
+	case b.isOneBatch():
 		return b.answer(d.Whole, d.BatchColumns, d, "")
 	case d.Kind == derive.Direct:
-		b.visible = b.visible || d.PerMicroBatch
+		if d.PerMicroBatch {
+			b.reveal(boundsMatter)
+		}
 		b.repeat(bytesOf(tables[1:]))
 		return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
 	case b.whyOneQueryBySize(tables) == "":
@@ -114,7 +116,7 @@ func (b *builder) queryable(ctx context.Context) error {
 	case b.flow.format == pb.Format_FORMAT_LINES:
 		b.flow.columns = format.LineColumns()[:1]
 	case len(b.flow.columns) > 0:
-	case b.spec.GetFollow() != nil && !b.lone:
+	case b.spec.GetFollow() != nil && !b.isOneBatch():
 		return processor.Fatal("in a stream, the output columns of a program or Python function can't be inferred: declare them, %s", columnsHint)
 	case b.flow.isProgramTable():
 		return processor.Fatal("a program's %s output is text until its columns are declared, and records are needed here: declare them, %s",
@@ -142,7 +144,7 @@ func (b *builder) findMembers(ctx context.Context, query string) error {
 		c.Empty = c.GetEmpty() && (slices.Contains(read, c.GetName()) || b.graph.source.readers > 1)
 	}
 	if b.checksMembers() {
-		b.members, b.sourceMembers = read, read
+		b.flow.members = read
 	}
 	return err
 }
@@ -286,7 +288,7 @@ func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 			b.broadcast(t.GetName())
 		}
 	}
-	step.Members, b.members = b.members, nil
+	step.Members = b.flow.members
 	b.setTraits(step)
 	return b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: step}}, "sql", out)
 }

@@ -19,15 +19,24 @@ import (
 
 // addReplan adds the stage that measures the outputs of a read.
 func (b *builder) addReplan(read *pb.Read) {
-	measured := make([]int64, b.measures)
+	measured := make([]int64, b.measures())
 	copy(measured, b.measured)
-	b.measures++
 	b.begin(&pb.StagePlan{
 		Input: pb.StageInput_STAGE_INPUT_COLLECT, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}, Reads: []*pb.Read{read}, Replans: true,
 		Reason: "one batch: if this result is large, the later stages are planned again",
 	}, b.flow)
 	step := &pb.ReplanStep{Stage: uint32(len(b.stages)), Measured: measured, FleetSlots: uint32(b.deps.FleetSlots), SlotBytes: b.deps.SlotBytes}
 	b.add(&pb.Step{Processor: &pb.Step_Replan{Replan: step}}, "sql", b.flow).Output = pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
+}
+
+// measures counts the stages that measure a result.
+func (b *builder) measures() (n int) {
+	for _, stage := range b.stages {
+		if steps := stage.GetSteps(); len(steps) > 0 && steps[0].GetReplan() != nil {
+			n++
+		}
+	}
+	return n
 }
 
 // markReplans gives each ReplanStep of a finished plan the job's time, and the hash of its files. A later plan

@@ -15,8 +15,8 @@ import (
 func (b *builder) scanTable(t *pb.Table) *pb.StagePlan {
 	stage := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &pb.Scan{Table: withoutFragments(t)}}
 	b.begin(stage, flow{format: t.GetFiles().GetFormat(), columns: t.GetColumns(), table: true})
-	if b.members = nil; b.flow.format == pb.Format_FORMAT_JSON { // as in a table that is read whole
-		b.members = append(format.NamesOf(t.GetColumns()), "")
+	if b.flow.format == pb.Format_FORMAT_JSON { // as in a table that is read whole
+		b.flow.members = append(format.NamesOf(t.GetColumns()), "")
 	}
 	return stage
 }
@@ -29,7 +29,6 @@ func (b *builder) scanInput() *pb.StagePlan {
 		in.columns = b.columns
 	}
 	b.begin(stage, in)
-	b.members = b.sourceMembers
 	return stage
 }
 

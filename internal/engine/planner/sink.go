@@ -28,7 +28,7 @@ func (b *builder) sink(ctx context.Context) error {
 		return err
 	}
 	// A program may write a CSV header for each batch, and a result with declared columns has it once.
-	headers := (files == nil || files.GetSingle()) && !b.lone && want == pb.Format_FORMAT_CSV && b.flow.format == want
+	headers := (files == nil || files.GetSingle()) && !b.isOneBatch() && want == pb.Format_FORMAT_CSV && b.flow.format == want
 	if want != b.flow.format && want != pb.Format_FORMAT_LINES || headers && len(b.flow.columns) > 0 {
 		if err := b.table(ctx, nil); err != nil {
 			return err
@@ -37,12 +37,12 @@ func (b *builder) sink(ctx context.Context) error {
 	// The client can't write the header of columns that are unknown until the job runs.
 	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0 && b.spec.GetFollow() == nil
 	whole := unnamed || want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW && b.flow.format != want
-	if (files.GetSingle() || files == nil && whole) && !b.lone {
+	if (files.GetSingle() || files == nil && whole) && !b.isOneBatch() {
 		b.end()
 		b.name = lastOf(b.stages).GetName()
 		explain(b.open(), "one batch: the results become one file")
 	}
-	if files.GetName() != "" && (len(b.stages) > 1 || b.lone) {
+	if files.GetName() != "" && (len(b.stages) > 1 || b.isOneBatch()) {
 		return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
 			"each file separately, or leave out the job's sink.files.name", b.name, lastOf(b.stages).GetReason())
 	}

@@ -23,8 +23,8 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 		return err
 	}
 	query, columns := "SELECT * FROM batch AS "+sql.SortAlias+" ORDER BY "+strings.Join(keys, ", ")+", row_number() OVER ()", b.flow.columns
-	b.open() // sets b.lone
-	if !b.lone {
+	b.open() // a stage that collects is one batch
+	if !b.isOneBatch() {
 		keyed, err := withKey(query, keys, columns)
 		if err != nil {
 			return processor.Fatal("stage %s: its records can't be sorted by %s: %v", b.name, label, err)

@@ -75,7 +75,7 @@ func (p *planner) large() int64 {
 // empty, or says why the query is one batch.
 func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) (stages []*derive.Stage, reason string, err error) {
 	needed := slices.ContainsFunc(tables[1:], func(t *derive.Relation) bool { return !t.Whole })
-	wanted := (b.deps.FleetSlots > 0 || b.large() == 0) && !b.lone && bytesOf(tables) > b.large()
+	wanted := (b.deps.FleetSlots > 0 || b.large() == 0) && !b.isOneBatch() && bytesOf(tables) > b.large()
 	if d.Kind == derive.Direct {
 		wanted = wanted && bytesOf(tables[1:]) > b.large() && b.spec.GetSink().GetFiles().GetName() == ""
 	}
@@ -93,7 +93,7 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	measures := !lenient && !b.graph.repeats && b.deps.Force == nil // a forced plan must be the plan that runs
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
 		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: b.partitions(), Large: b.large(), Once: lenient, Force: b.deps.Force,
-		Measures: measures, Measured: b.measured[min(b.measures, len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
+		Measures: measures, Measured: b.measured[min(b.measures(), len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
 	})
 	if len(stages) == 1 && stages[0].One && stages[0].Input.Relation == tables[0] {
 		return nil, stages[0].Reason, err
@@ -121,14 +121,13 @@ type spreading struct {
 	numbers map[*derive.Stage]uint32
 	// input is the query's input. Reader is the stage, without steps, from which each scan of it is
 	// copied; nil for the job's source.
-	input   flow
-	reader  *pb.StagePlan
-	members []string
+	input  flow
+	reader *pb.StagePlan
 }
 
 // addSpread adds the stages of a spread query. Input is its table `batch`.
 func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []*derive.Stage, input *derive.Relation) error {
-	s := &spreading{builder: b, numbers: map[*derive.Stage]uint32{}, input: b.flow, members: b.members}
+	s := &spreading{builder: b, numbers: map[*derive.Stage]uint32{}, input: b.flow}
 	first := stages[0]
 	readsInput := func(stage *derive.Stage) bool { return stage.Input.Relation == input }
 	fused := len(b.current.GetSteps()) > 0 && readsInput(first) && !first.One && !slices.ContainsFunc(stages[1:], readsInput)
@@ -151,13 +150,13 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 		}
 	}
 	last := lastOf(stages)
-	b.united = d.Kind != derive.Direct
+	b.spreadAnswer = d.Kind != derive.Direct
 	return b.answer(last.Query, last.Input.Columns, d, last.Reason)
 }
 
 // gather gives a query's answer as one batch to code that sees batches, however the query was spread.
 func (b *builder) gather() {
-	if b.united {
+	if b.spreadAnswer {
 		b.collect("one batch: the stage gets the whole answer of the query before it")
 	}
 }
@@ -165,13 +164,12 @@ func (b *builder) gather() {
 // begin begins a stage over its input.
 func (s *spreading) begin(stage *derive.Stage, ofInput bool) {
 	b, in := s.builder, stage.Input
-	b.members = nil
 	switch {
 	case ofInput && s.reader == nil:
 		b.scanInput()
+		b.flow = s.input
 	case ofInput:
 		b.begin(proto.CloneOf(s.reader), s.input)
-		b.members = s.members
 	case len(in.Stages) > 0 || in.Earlier:
 		b.begin(b.partitioned(s.read(in)), records(in.Columns))
 	default:

@@ -23,6 +23,8 @@ type flow struct {
 	python bool
 	// table means that no step has read the files of a table yet.
 	table bool
+	// members are for the query that reads JSON files: see SqlStep.
+	members []string
 }
 
 // records returns the flow of Arrow records.
@@ -43,34 +45,49 @@ func (f flow) isProgramTable() bool {
 // builder turns the user's stages into the plan's stages and steps.
 type builder struct {
 	*planner
+	adding
+	followed
+
 	stages []*pb.StagePlan
 	// current is the stage that takes the next step; nil after one ended.
 	current *pb.StagePlan
-	// lone means that the current stage is one batch, and takes all further steps.
-	lone bool
-	// united means that the flow is a query's answer in several batches, whose bounds must stay hidden.
-	united bool
-	// measures counts the stages that measure a result.
-	measures int
-	// visible means that the user's code sees where batches begin and end.
-	visible bool
-	// whole means that the user's function gets each batch in one call.
-	whole bool
-	flow  flow
-	// traits are those of the user's query that is being added.
-	traits derive.Traits
-	// members are for the step that reads the source: see SqlStep.
-	members []string
-	// sourceMembers are the members for every further scan of the source.
-	sourceMembers []string
-	// next is the user's stage after the one being added; nil at the end.
-	next *pb.Stage
-	name string
-	// last is the latest of the user's stages, or the source. Input is the node that it reads.
-	last, input *node
+	flow    flow
+	// spreadAnswer means that the current stage has a query's answer in several batches, whose bounds must
+	// stay hidden from the user's code.
+	spreadAnswer bool
+	// bounds says what the user's code learns about the cut of the source. It only rises.
+	bounds bounds
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
-	followed
+}
+
+// adding is the user's stage whose steps are being added.
+type adding struct {
+	// name is the name that new stages of the plan get.
+	name string
+	// last is the stage's node, or the source before the first stage. Input is the node that it reads.
+	last, input *node
+	// next is the user's stage that reads its output; nil for the sink.
+	next *pb.Stage
+	// traits are those of its query, if it has one.
+	traits derive.Traits
+}
+
+// bounds is what the user's code learns about the bounds of batches.
+type bounds int
+
+const (
+	boundsHidden bounds = iota
+	boundsSeen          // a function gets each batch in one call
+	boundsMatter        // a program or a query over `batch` answers for each batch
+)
+
+// reveal notes that a step shows the bounds of batches to the user's code.
+func (b *builder) reveal(how bounds) { b.bounds = max(b.bounds, how) }
+
+// isOneBatch reports whether the latest stage is one batch. It then takes all further steps.
+func (b *builder) isOneBatch() bool {
+	return len(b.stages) > 0 && lastOf(b.stages).GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE
 }
 
 // build adds the steps of all the user's stages.
@@ -97,7 +114,6 @@ func (b *builder) open() *pb.StagePlan {
 		if len(b.stages) > 0 {
 			b.current.Input = pb.StageInput_STAGE_INPUT_COLLECT
 			b.current.Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}
-			b.lone = true
 		}
 		b.stages = append(b.stages, b.current)
 	}
@@ -109,7 +125,7 @@ func (b *builder) open() *pb.StagePlan {
 func (b *builder) begin(stage *pb.StagePlan, in flow) {
 	stage.Name, stage.InputFormat = b.name, in.format
 	b.stages, b.current, b.flow = append(b.stages, stage), stage, in
-	b.lone, b.united = stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE, false
+	b.spreadAnswer = false
 }
 
 // defaultPartitions is the number of partitions of an exchange. The coordinator joins neighbours into
@@ -154,11 +170,10 @@ func (b *builder) end() { b.current = nil }
 // so far are collected.
 func (b *builder) collect(reason string) {
 	switch {
-	case b.lone:
+	case b.isOneBatch():
 	case b.current == nil:
 		b.open().Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}
 		b.current.Reason = reason
-		b.lone = true
 	case len(b.current.GetSteps()) == 0:
 		b.makeOneBatch()
 		b.current.Reason = reason
@@ -171,7 +186,7 @@ func (b *builder) collect(reason string) {
 // makeOneBatch makes the current stage, which has no steps yet, one batch.
 func (b *builder) makeOneBatch() {
 	stage := b.current
-	stage.Cut, b.lone = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}, true
+	stage.Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}
 	if stage.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS {
 		stage.Input, stage.Partitions, stage.Reads[0].Mode = pb.StageInput_STAGE_INPUT_COLLECT, 0, pb.ReadMode_READ_MODE_ALL
 	}

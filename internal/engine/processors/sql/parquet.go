@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -73,6 +74,12 @@ const filterSelectivity = 0.2
 // selectFiles returns a query for whole files, or for one part of a file.
 func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema []string
+	options, where, file := "hive_partitioning = false", "", "CAST(file_index AS BIGINT) + 1" // the number of a row's file
+	if format.Find(in.Columns, "file_index") != nil {                                         // the files' column hides DuckDB's
+		name := reader.Distinct(append(format.NamesOf(in.Columns), "filename"))[len(in.Columns)]
+		options += ", filename = " + duckdb.QuoteString(name)
+		file = fmt.Sprintf("list_position(%s, %s)", textList(paths), duckdb.QuoteName(name))
+	}
 	floats := sync.OnceValue(func() (names [][]string) {
 		for _, part := range parts {
 			names = append(names, part.Floats())
@@ -86,16 +93,15 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 			for _, part := range parts {
 				values = append(values, PathValue(part, c.GetName()))
 			}
-			value = fmt.Sprintf("([%s])[CAST(file_index AS BIGINT) + 1]", strings.Join(values, ", "))
+			value = fmt.Sprintf("([%s])[%s]", strings.Join(values, ", "), file)
 		} else {
 			schema = append(schema, fmt.Sprintf("%s: {name: %[1]s, type: %s, default_value: NULL}", duckdb.QuoteString(c.GetName()), duckdb.QuoteString(c.GetType())))
 		}
 		if format.Find(in.Columns, c.GetName()).GetRounds() {
-			value = unrounded(c.GetName(), floats())
+			value = unrounded(c.GetName(), floats(), file)
 		}
 		list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), duckdb.QuoteName(c.GetName())))
 	}
-	options, where := "hive_partitioning = false", ""
 	if in.Mixed { // each file's values are cast, and missing columns are NULL
 		options += ", schema = MAP {" + strings.Join(schema, ", ") + "}"
 	}
@@ -110,16 +116,17 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 }
 
 // unrounded returns an expression for a DOUBLE column that fails where a 64-bit integer may have
-// been rounded. Floats has, for each file, the columns that need no check.
-func unrounded(name string, floats [][]string) string {
+// been rounded. Floats has, for each file, the columns that need no check. File is an expression for
+// the number of a row's file.
+func unrounded(name string, floats [][]string, file string) string {
 	column, isFloat := duckdb.QuoteName(name), make([]string, len(floats))
 	for i, names := range floats {
 		isFloat[i] = strconv.FormatBool(slices.Contains(names, sqlname.Fold(name)))
 	}
 	message := "the column " + column + " has integers in some files and floats in others, and DOUBLE may round its numbers from 2^53: " +
 		"query these files in separate jobs, or rewrite them with one type"
-	return fmt.Sprintf("CASE WHEN abs(%s) BETWEEN pow(2, 53) AND pow(2, 64) AND NOT ([%s])[CAST(file_index AS BIGINT) + 1] THEN error(%s) ELSE %[1]s END",
-		column, strings.Join(isFloat, ", "), duckdb.QuoteString(message))
+	return fmt.Sprintf("CASE WHEN abs(%s) BETWEEN pow(2, 53) AND pow(2, 64) AND NOT ([%s])[%s] THEN error(%s) ELSE %[1]s END",
+		column, strings.Join(isFloat, ", "), file, duckdb.QuoteString(message))
 }
 
 // fromPath reports whether a column is filename or a folder's column, which the files don't hold.
@@ -137,9 +144,18 @@ func PathValue(part processor.Part, column string) string {
 
 // pathList returns a SQL list of files, in which no path is a pattern.
 func pathList(paths []string) string {
-	quoted := make([]string, len(paths))
+	escaped := make([]string, len(paths))
 	for i, path := range paths {
-		quoted[i] = duckdb.QuoteString(literally.Replace(path))
+		escaped[i] = literally.Replace(path)
+	}
+	return textList(escaped)
+}
+
+// textList returns a SQL list of strings.
+func textList(texts []string) string {
+	quoted := make([]string, len(texts))
+	for i, text := range texts {
+		quoted[i] = duckdb.QuoteString(text)
 	}
 	return "[" + strings.Join(quoted, ", ") + "]"
 }

@@ -48,6 +48,7 @@ const (
 	maxFunctionNameBytes = 100
 	maxFormatBytes       = 100 // of a date or time format
 	maxDelimiterBytes    = 16
+	maxColumnNames       = 10_000
 	maxNulls             = 32
 	maxNullBytes         = 100
 	maxRegexpBytes       = 500
@@ -99,6 +100,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Csv.timestamp_format":          {0, maxFormatBytes, 0},
 		"millrace.v1.Csv.new_line":                  {0, 2, 0},
 		"millrace.v1.Csv.nulls":                     {0, maxNulls, maxNullBytes},
+		"millrace.v1.Csv.names":                     {0, maxColumnNames, MaxKeyBytes},
 		"millrace.v1.Csv.decimal":                   {1, 1, 0},
 		"millrace.v1.Csv.thousands":                 {0, 1, 0},
 		"millrace.v1.Source.record_start":           {0, maxRegexpBytes, 0},

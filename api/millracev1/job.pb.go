@@ -704,7 +704,12 @@ type Source struct {
 	// A regular expression that matches the first line of each record, such as `^>`. It implies the format lines.
 	RecordStart string `protobuf:"bytes,15,opt,name=record_start,json=recordStart,proto3" json:"record_start,omitempty"`
 	// Read all CSV and JSON columns as text, except those in `types`.
-	AllText       bool `protobuf:"varint,20,opt,name=all_text,json=allText,proto3" json:"all_text,omitempty"`
+	AllText bool `protobuf:"varint,20,opt,name=all_text,json=allText,proto3" json:"all_text,omitempty"`
+	// Make `filename` a column like the files' own, which `*` includes.
+	Filename bool `protobuf:"varint,30,opt,name=filename,proto3" json:"filename,omitempty"`
+	// Leave out the CSV and JSON records that can't be read. Unlike with `limits.max_bad`, they are
+	// neither counted nor kept.
+	IgnoreErrors  bool `protobuf:"varint,31,opt,name=ignore_errors,json=ignoreErrors,proto3" json:"ignore_errors,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -847,6 +852,20 @@ func (x *Source) GetRecordStart() string {
 func (x *Source) GetAllText() bool {
 	if x != nil {
 		return x.AllText
+	}
+	return false
+}
+
+func (x *Source) GetFilename() bool {
+	if x != nil {
+		return x.Filename
+	}
+	return false
+}
+
+func (x *Source) GetIgnoreErrors() bool {
+	if x != nil {
+		return x.IgnoreErrors
 	}
 	return false
 }
@@ -1040,6 +1059,8 @@ type Csv struct {
 	NullPadding *bool `protobuf:"varint,14,opt,name=null_padding,json=nullPadding,proto3,oneof" json:"null_padding,omitempty"`
 	// A comment line with as many fields as a record is a bad record. Default: true if comments were detected.
 	CheckComments *bool `protobuf:"varint,15,opt,name=check_comments,json=checkComments,proto3,oneof" json:"check_comments,omitempty"`
+	// The names of the first columns, in place of those in the header.
+	Names         []string `protobuf:"bytes,20,rep,name=names,proto3" json:"names,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1177,6 +1198,13 @@ func (x *Csv) GetCheckComments() bool {
 		return *x.CheckComments
 	}
 	return false
+}
+
+func (x *Csv) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
 }
 
 // One processing step: exactly one of sql, command, function, python and repeat.
@@ -2189,7 +2217,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05since\x18\x05 \x01(\tR\x05since\x12\x14\n" +
 	"\x05until\x18\x06 \x01(\tR\x05until\x12'\n" +
 	"\x06on_gap\x18\a \x01(\x0e2\x10.millrace.v1.GapR\x05onGap\x12\x1b\n" +
-	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xee\x04\n" +
+	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xaf\x05\n" +
 	"\x06Source\x12\x14\n" +
 	"\x05files\x18\x01 \x03(\tR\x05files\x12\x14\n" +
 	"\x05stdin\x18\x02 \x01(\bR\x05stdin\x12\x18\n" +
@@ -2207,7 +2235,9 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05kafka\x18\r \x01(\v2\x12.millrace.v1.KafkaR\x05kafka\x12\x14\n" +
 	"\x05types\x18\x0e \x01(\tR\x05types\x12!\n" +
 	"\frecord_start\x18\x0f \x01(\tR\vrecordStart\x12\x19\n" +
-	"\ball_text\x18\x14 \x01(\bR\aallTextB\x13\n" +
+	"\ball_text\x18\x14 \x01(\bR\aallText\x12\x1a\n" +
+	"\bfilename\x18\x1e \x01(\bR\bfilename\x12#\n" +
+	"\rignore_errors\x18\x1f \x01(\bR\fignoreErrorsB\x13\n" +
 	"\x11_max_record_bytesB\x14\n" +
 	"\x12_hive_partitioning\"\xa5\x01\n" +
 	"\x05Kafka\x12\x18\n" +
@@ -2220,7 +2250,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03key\x18\a \x01(\tR\x03key\"2\n" +
 	"\fIntegerRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\x03R\x02to\"\xb2\x05\n" +
+	"\x02to\x18\x02 \x01(\x03R\x02to\"\xc8\x05\n" +
 	"\x03Csv\x12!\n" +
 	"\tdelimiter\x18\x01 \x01(\tH\x00R\tdelimiter\x88\x01\x01\x12\x19\n" +
 	"\x05quote\x18\x02 \x01(\tH\x01R\x05quote\x88\x01\x01\x12\x1b\n" +
@@ -2239,7 +2269,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"R\adecimal\x88\x01\x01\x12!\n" +
 	"\tthousands\x18\r \x01(\tH\vR\tthousands\x88\x01\x01\x12&\n" +
 	"\fnull_padding\x18\x0e \x01(\bH\fR\vnullPadding\x88\x01\x01\x12*\n" +
-	"\x0echeck_comments\x18\x0f \x01(\bH\rR\rcheckComments\x88\x01\x01B\f\n" +
+	"\x0echeck_comments\x18\x0f \x01(\bH\rR\rcheckComments\x88\x01\x01\x12\x14\n" +
+	"\x05names\x18\x14 \x03(\tR\x05namesB\f\n" +
 	"\n" +
 	"_delimiterB\b\n" +
 	"\x06_quoteB\t\n" +

@@ -58,7 +58,11 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 		skip = fatal
 	}
 	for _, bad := range d.batch.Bad {
-		if err := skip(&processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: Reason(bad.Err), Cause: bad.Err}); err != nil {
+		record := &processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: Reason(bad.Err), Cause: bad.Err}
+		if in.Ignores != nil && in.Ignores(record) {
+			continue
+		}
+		if err := skip(record); err != nil {
 			return cmp.Or(corruption(ctx, in, bad.File), err)
 		}
 	}

@@ -53,6 +53,9 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 	if err != nil {
 		return o, err
 	}
+	if in.Ignores != nil {
+		r.Members = nil
+	}
 	o = reader.Options{Dialect: *dialect, Closed: slices.Contains(r.Members, ""), Fallback: r.Fallback}
 	if o.Zone, err = time.LoadLocation(r.TimeZone); err != nil {
 		return o, processor.Fatal("time_zone: %v", err)

@@ -40,6 +40,8 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 		return processor.Fatal("the input has no columns to query: no file holds a record")
 	}
 	err = p.refineGuesses(ctx)
+	p.columns = slices.Clone(p.plan.GetColumns())
+	err = cmp.Or(err, p.addFilename())
 	p.addFolders()
 	return err
 }
@@ -108,7 +110,7 @@ func (p *planner) readJSON(ctx context.Context) error {
 		samples[i] = s.Text
 	}
 	columns, err := reader.DetectJSON(p.plan.GetDocuments(), samples...)
-	if err != nil && api.MaxBadOf(p.spec).None() {
+	if err != nil && api.MaxBadOf(p.spec).None() && !p.spec.GetSource().GetIgnoreErrors() {
 		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", p.nameOf(starts[0].fragment), err)
 	}
 	p.plan.Columns = guessedColumns(columns)

@@ -19,9 +19,9 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// inFolders reports whether folder names may give columns, which only a query adds.
-func (p *planner) inFolders() bool {
-	return len(folderKeys(p.spec.GetSource(), p.plan.GetFragments())) > 0
+// hasPathColumns reports whether the files' paths may give columns, which only a query adds.
+func (p *planner) hasPathColumns() bool {
+	return p.spec.GetSource().GetFilename() || len(folderKeys(p.spec.GetSource(), p.plan.GetFragments())) > 0
 }
 
 // placeOf returns a part that has only a file's values of filename and of the folders' columns.
@@ -72,10 +72,21 @@ func (p *planner) fromFolders(name string) bool {
 	return !p.keepsOwn(name) && slices.ContainsFunc(keys, func(key string) bool { return sqlname.Equal(key, name) })
 }
 
+// addFilename adds the column filename, if the source asks for it.
+func (p *planner) addFilename() error {
+	if !p.spec.GetSource().GetFilename() {
+		return nil
+	}
+	if format.Find(p.columns, "filename") != nil {
+		return processor.Fatal("the option filename adds a column filename, but the files have one: leave the option out")
+	}
+	p.columns = append(p.columns, &pb.Column{Name: "filename", Type: "VARCHAR"})
+	return nil
+}
+
 // addFolders adds the columns that folders are named after. One that replaces a column of the files
 // takes its place.
 func (p *planner) addFolders() {
-	p.columns = slices.Clone(p.plan.GetColumns())
 	for _, folder := range folderColumns(p.spec.GetSource(), p.plan.GetFragments()) {
 		name := folder.GetName()
 		switch at := slices.IndexFunc(p.columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), name) }); {

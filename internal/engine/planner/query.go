@@ -156,7 +156,7 @@ func (b *builder) isRecords() bool {
 	case pb.Format_FORMAT_LINES:
 		return b.flow.source
 	case pb.Format_FORMAT_ARROW:
-		return !b.flow.source || !b.plan.GetMixed() && !b.inFolders()
+		return !b.flow.source || !b.plan.GetMixed() && !b.hasPathColumns()
 	}
 	return false
 }

@@ -268,6 +268,9 @@ func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err
 		}
 		names, ok = f.table.Names(s.Sample)
 	}
+	if given := f.spec.GetSource().GetCsv().GetNames(); len(given) > 0 && names != nil {
+		names = reader.Distinct(slices.Concat(given, names[min(len(given), len(names)):]))
+	}
 	for i, name := range names {
 		switch {
 		case f.textFault != nil:

@@ -64,6 +64,9 @@ type Input struct {
 	// Mixed means that the Parquet files have different schemas. Each file is cast to Columns, with NULL for
 	// its missing columns.
 	Mixed bool
+	// Ignores reports whether a record of text that can't be read is left out without a report. It is nil
+	// unless the source has ignore_errors. Unknown JSON fields are then no errors.
+	Ignores func(*BadRecord) bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64
 	// Folder contains the files of Part.Path; empty if they are in the data roots.

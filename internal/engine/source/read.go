@@ -30,6 +30,9 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 		Format: cmp.Or(plan.GetFormat(), pb.Format_FORMAT_LINES), Csv: plan.GetCsv(), Columns: plan.GetColumns(),
 		Documents: plan.GetDocuments(), Mixed: plan.GetMixed(), RecordStart: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
 	}}
+	if src.GetIgnoreErrors() { // a record that only disproves a guessed type is good, and restarts the job
+		r.input.Ignores = func(bad *processor.BadRecord) bool { return !(&Widenings{Plan: plan}).Add(bad) }
+	}
 	r.dialect, r.invalid = format.DialectOf(r.input)
 	return r
 }

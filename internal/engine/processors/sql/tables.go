@@ -254,7 +254,7 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 // readHeader gives a file of a stream's CSV table the columns that its header has now.
 func readHeader(ctx context.Context, t *pb.Table, in processor.Input, file *processor.Part) error {
 	dialect, err := format.DialectOf(in)
-	if err != nil || !dialect.Header {
+	if err != nil || !dialect.Header || len(t.GetSource().GetCsv().GetNames()) > 0 {
 		return err
 	}
 	text, err := file.All(ctx)

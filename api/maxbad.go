@@ -21,7 +21,8 @@ func (m MaxBad) None() bool { return m == MaxBad{} }
 // Of returns how many records are allowed out of a total.
 func (m MaxBad) Of(records float64) uint64 {
 	if m.Share > 0 {
-		return uint64(m.Share * records)
+		const rounding = 1 + 1e-14 // as floats, 0.29 * 100 is less than 29
+		return uint64(m.Share * records * rounding)
 	}
 	return m.Records
 }

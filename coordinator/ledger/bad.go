@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/millrace/millrace/api"
@@ -199,7 +200,7 @@ func (l *Ledger) setAside(t *task) {
 	switch j := t.work.job; {
 	case t.unneeded():
 		l.park(t, taskParked)
-	case uint64(j.badRecords())+1 <= j.maxBad(t.to-t.from, 1):
+	case uint64(j.badRecords())+1 <= j.maxBad(nil):
 		l.changeKind(t, plan.KindSetAside)
 	case t.indivisible:
 		l.failJobBy(t, tooMany(j.badRecords()+1, j.MaxBad()))
@@ -216,35 +217,39 @@ func (j *job) badRecords() (n int64) {
 	return n
 }
 
-// maxBad is how many bad records the job may have, once the given positions and records are done
-// too. A percentage refers to all records. Until all are read, it applies to twice the estimated
-// total, and is capped at manyBad or half of the records read, whichever is more. Each scan
-// counts by its weight.
-func (j *job) maxBad(positions plan.Position, records int64) uint64 {
+// anyBad is the limit on bad records while a percentage can't be applied yet.
+const anyBad = math.MaxInt64
+
+// maxBad is how many bad records the job may have, if it stays as it is or if the outcome is added.
+// The outcome may be nil. A percentage refers to all records, and their number is only known when all
+// are read: a compressed file can hold any number. Until then there is no limit.
+func (j *job) maxBad(o *pb.Outcome) uint64 {
 	if j.MaxBad().Share == 0 || j.Plan == nil {
 		return j.MaxBad().Records
 	}
-	all := float64(records)
-	var read, unread float64
-	for _, g := range j.Scans() {
-		done := g.Done.Size
-		if g == j.work.durable {
-			done = min(done+positions, g.Width)
+	var all int64
+	for n, g := range j.Scans() {
+		done, in, out := g.Done.Size, g.Sum.GetRecordsIn(), g.Sum.GetRecordsOut()
+		grows := g == j.work.durable && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindSetAside)
+		if grows {
+			done, in, out = done+plan.Position(o.Range.To-o.Range.From), in+o.Counters.GetRecordsIn(), out+o.Counters.GetRecordsOut()
 		}
-		each := float64(max(g.Weight, 1)) / float64(max(g.Width, 1))
-		all, read, unread = all+float64(g.Sum.GetRecordsIn()), read+each*float64(done), unread+each*float64(g.Width-done)
+		switch s := j.StagePlan(n); {
+		case s.Cut.GetSerial() && grows:
+			return max(j.MaxBad().Of(float64(in)), streamBad)
+		case done < g.Width, s.Cut.GetSerial():
+			return anyBad
+		case s.PrefixLimit != nil && out >= s.GetPrefixLimit(): // the rest of the input is never read
+			return anyBad
+		}
+		all += in
 	}
-	switch {
-	case read == 0:
-		return manyBad
-	case unread > 0:
-		return min(j.MaxBad().Of(2*all*(read+unread)/read), max(manyBad, uint64(all/2)))
-	}
-	return j.MaxBad().Of(all)
+	return j.MaxBad().Of(float64(all))
 }
 
-// manyBad is how many bad records a percentage allows before any record is read.
-const manyBad = 1000
+// streamBad is how many bad records any percentage allows in a stream. A stream has no last record,
+// so the percentage refers to the records so far, and the first few say little.
+const streamBad = 1000
 
 func tooMany(bad int64, allowed api.MaxBad) string {
 	records := why.Count(int(bad), "record is", "records are")
@@ -252,7 +257,7 @@ func tooMany(bad int64, allowed api.MaxBad) string {
 	case allowed.None():
 		return "bad record"
 	case allowed.Share > 0:
-		return fmt.Sprintf("%s bad, but --max-bad allows %g%%", records, 100*allowed.Share)
+		return fmt.Sprintf("%s bad, but --max-bad allows %.10g%%", records, 100*allowed.Share)
 	}
 	return fmt.Sprintf("%s bad, but --max-bad allows %d", records, allowed.Records)
 }

@@ -90,7 +90,9 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	if x.Kind == plan.KindProcess && x.FleetSlots > 0 {
 		s += fmt.Sprintf(", for a fleet of %d", x.FleetSlots)
 	}
-	if x.MaySkip > 0 {
+	if x.MaySkip > 1<<62 {
+		s += ", may skip any"
+	} else if x.MaySkip > 0 {
 		s += fmt.Sprintf(", may skip %d", x.MaySkip)
 	}
 	if x.MayRestart {

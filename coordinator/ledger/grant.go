@@ -254,7 +254,7 @@ func (l *Ledger) describe(x *lease) *pb.Lease {
 		Fence: x.fence.Proto(), Kind: t.kind, Range: t.rangeOf().Proto(), Batch: t.number, Attempt: t.tries,
 		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), MayRestart: t.mayRestart(),
 	}
-	if bad, may := uint64(j.badRecords()), j.maxBad(0, 0); bad < may {
+	if bad, may := uint64(j.badRecords()), j.maxBad(nil); bad < may {
 		d.MaySkip = may - bad
 	}
 	if t.kind == plan.KindHalve || t.kind == plan.KindSetAside {

@@ -233,7 +233,7 @@ func (j *job) whyFatal(o *pb.Outcome) string {
 	if o.Kind == plan.KindHalve && !cutsInside(o) {
 		return fmt.Sprintf("a batch can't be cut at %v", o.Cuts)
 	}
-	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.maxBad(r.To-r.From, o.Counters.GetRecordsIn()) {
+	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.maxBad(o) {
 		return tooMany(bad, j.MaxBad())
 	}
 	return ""

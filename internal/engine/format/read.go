@@ -67,7 +67,7 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 		}
 	}
 	if r.Count != nil {
-		r.Count(d.batch.NumRows(), d.bytes)
+		r.Count(d.batch.NumRows()+int64(len(d.batch.Bad)), d.bytes)
 	}
 	return nil
 }

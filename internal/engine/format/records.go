@@ -48,7 +48,7 @@ func (r Rows) Bad(row int, reason string) *processor.BadRecord {
 }
 
 // PlacedRecords reads an input of records or lines. Lines get the columns of LineColumns. It counts
-// the bytes as read, and leaves counting the records to the caller.
+// the bytes and the bad lines as read, and leaves counting the records to the caller.
 func PlacedRecords(ctx context.Context, a *processor.Attempt, in processor.Input) iter.Seq2[Rows, error] {
 	return func(yield func(Rows, error) bool) {
 		for _, part := range in.Parts {
@@ -56,7 +56,7 @@ func PlacedRecords(ctx context.Context, a *processor.Attempt, in processor.Input
 			if part.Name != "" {
 				first = part.Offset
 			}
-			for batch, err := range partRecords(ctx, in, part, a.Skip) {
+			for batch, err := range partRecords(ctx, in, part, a.SkipUnread) {
 				if !yield(Rows{batch, part.Name, first}, err) || err != nil {
 					return
 				}

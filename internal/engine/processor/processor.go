@@ -224,6 +224,13 @@ type Attempt struct {
 	Skip func(bad *BadRecord) error
 }
 
+// SkipUnread is Skip for a record of the input that the step leaves out of its own calls of Read. It
+// counts the record as read, because a percentage of bad records refers to all records.
+func (a *Attempt) SkipUnread(bad *BadRecord) error {
+	a.Read(1, 0)
+	return a.Skip(bad)
+}
+
 // BadRecord is a record that can't be read or processed.
 type BadRecord struct {
 	// File contains the record; empty if there is no file.

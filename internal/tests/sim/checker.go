@@ -456,7 +456,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return true
 	case s.Limits.GetDeadline() != nil && job.Ended >= job.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
 		return true
-	case uint64(bad) > job.MaxBad().Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // a share applies to the records read so far
+	case uint64(bad) > job.MaxBad().Of(float64(d.records)):
 		return true
 	case badHere >= records, // no batch of the stage can succeed
 		job.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):

@@ -100,7 +100,7 @@ func (s *sender) sendLines() error {
 
 func (s *sender) addLine(file string, offset int64, line []byte) error {
 	if !utf8.Valid(line) {
-		return s.attempt.Skip(format.NewBadRecord(file, offset, line, "the line isn't UTF-8"))
+		return s.attempt.SkipUnread(format.NewBadRecord(file, offset, line, "the line isn't UTF-8"))
 	}
 	s.frame = s.frame.text(asString(line))
 	return s.added(offset, int64(len(line))+1)
@@ -118,7 +118,7 @@ func (s *sender) sendRows(rows format.Rows) (err error) {
 		if s.frame = row(s.frame, i); c.fault == "" {
 			err = s.added(int64(i), 0)
 		} else {
-			err = s.attempt.Skip(rows.Bad(i, c.fault))
+			err = s.attempt.SkipUnread(rows.Bad(i, c.fault))
 			s.frame, c.fault = s.frame[:before], ""
 		}
 		if err != nil {

@@ -60,18 +60,20 @@ func enumHint(enum protoreflect.EnumDescriptor) string {
 	return "one of " + strings.Join(ShortNames(enum), ", ")
 }
 
-// DidYouMean suggests the known name that is most similar to the given one. If none is
-// similar, it returns fallback.
+// DidYouMean suggests the known name of which the given one is most likely a misspelling. If there is
+// none, it returns fallback.
 func DidYouMean(given string, known []string, fallback string) string {
 	if len(given) > maxQuotedBytes {
 		return fallback
 	}
-	best, distance := "", max(1, len(given)/3)+1
+	typed := normalized(given)
+	best, distance := "", max(1, len(typed)/3)+1
 	for _, name := range known {
 		if len(name) > 2*maxQuotedBytes { // too long to be similar, and expensive to compare
 			continue
 		}
-		if d := editDistance(normalized(given), normalized(name)); d < distance {
+		meant := normalized(name)
+		if d := editDistance(typed, meant); d < distance && !isOtherWord(typed, meant) {
 			best, distance = name, d
 		}
 	}
@@ -79,6 +81,13 @@ func DidYouMean(given string, known []string, fallback string) string {
 		return fallback
 	}
 	return `did you mean "` + best + `"?`
+}
+
+// isOtherWord reports whether a name that is similar to a known one is probably another word, as rate
+// is for late. People rarely mistype the first letter, and in a short word that letter is a large part.
+func isOtherWord(typed, known string) bool {
+	const shortWord = 5
+	return len(typed) <= shortWord && (known == "" || !strings.HasPrefix(typed, known[:1]))
 }
 
 // normalized makes maxRecordBytes, max-record-bytes and max_record_bytes equal.

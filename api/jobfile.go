@@ -25,9 +25,10 @@ const maxFileFaults = 100
 // may look like "64MiB". Relative paths are left unchanged. A cluster needs absolute paths, so
 // before you submit the job, set Source.Folder or make its paths absolute.
 //
-// The error has the type Faults. Each fault has the given file name and a position.
-func ParseJob(data []byte, name string) (*pb.JobSpec, error) {
-	d := &decoder{file: name, positions: map[string]position{"": {1, 1}}, anchors: map[string]ast.Node{}}
+// The error has the type Faults. Each fault has the given file name and a position. The functions
+// in more look for further faults, as Check does. They may get a job that is not valid.
+func ParseJob(data []byte, name string, more ...func(*pb.JobSpec) Faults) (*pb.JobSpec, error) {
+	d := &decoder{file: name, more: more, positions: map[string]position{"": {1, 1}}, anchors: map[string]ast.Node{}}
 	spec := d.job(data)
 	if len(d.faults) > 0 {
 		return nil, d.reported()
@@ -42,6 +43,7 @@ type position struct{ line, column int }
 // collects faults instead of stopping at the first.
 type decoder struct {
 	file      string
+	more      []func(*pb.JobSpec) Faults
 	faults    Faults
 	positions map[string]position // the position of each path's value
 	undecoded []string            // paths whose values could not be decoded
@@ -79,12 +81,16 @@ func (d *decoder) job(data []byte) *pb.JobSpec {
 	return spec
 }
 
-// check adds the faults that Check finds. It skips a fault that only follows from a decoding fault.
+// check adds the faults that Check and d.more find. It skips a fault that only follows from a decoding fault.
 func (d *decoder) check(spec *pb.JobSpec) {
 	if slices.Contains(d.undecoded, "") {
 		return
 	}
-	for _, f := range Check(spec) {
+	faults := Check(spec)
+	for _, check := range d.more {
+		faults = append(faults, check(spec)...)
+	}
+	for _, f := range faults {
 		if d.hasUndecoded(f.Path) {
 			continue
 		}

@@ -39,7 +39,7 @@ func TestUnknownTimeZonesAreRefused(t *testing.T) {
 	needSQL(t)
 	const job = "source: {files: [a.txt]}\nstages: [{sql: FROM input}]\ntime_zone: "
 	w := newWorld(t, map[string]string{"a.txt": "a\n", "mars.yaml": job + "Mars/X", "pst.yaml": job + "PST"})
-	w.want(w.run("", "check", "mars.yaml"), 2, "", `mars.yaml: time_zone is "Mars/X": a known time zone`)
+	w.want(w.run("", "check", "mars.yaml"), 2, "", `mars.yaml:3:12: time_zone is "Mars/X": a known time zone`)
 	w.want(w.run("", "run", "mars.yaml"), 2, "", `time_zone is "Mars/X"`)
 	w.want(w.run("", "run", "--time-zone", "Mars/X", "--sql", "FROM input", "a.txt"), 2, "", `--time-zone is "Mars/X"`)
 	w.want(w.run("", "run", "-q", "--time-zone", "UTC", "mars.yaml"), 0, "line\na\n")

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -35,4 +36,17 @@ func oneOrMore(question string) cobra.PositionalArgs {
 		}
 		return nil
 	}
+}
+
+// protectComments keeps a query that begins with a comment from being taken for a flag, as in
+// millrace run "$(cat report.sql)". It puts a space before such an argument.
+func protectComments(args []string) []string {
+	args = slices.Clone(args)
+	for i, arg := range args {
+		flagName, _, _ := strings.Cut(arg, "=")
+		if strings.HasPrefix(arg, "--") && strings.Contains(arg, "\n") && strings.ContainsAny(flagName, " \n") {
+			args[i] = " " + arg
+		}
+	}
+	return args
 }

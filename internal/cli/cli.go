@@ -24,6 +24,7 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -119,7 +120,7 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.
 	help := output.New(a.stdout, nil)
 	root.SetOut(help)
-	root.SetArgs(args)
+	root.SetArgs(protectComments(args))
 	cmd, err := root.ExecuteContextC(ctx)
 	return a.report(a.endReports(ctx, cmd, cmp.Or(err, help.Err())))
 }
@@ -231,7 +232,7 @@ func (a *app) root() *cobra.Command {
 core of one machine or on many machines. It splits the input into batches,
 retries failed batches, and returns the results in order.`,
 		Example: `  # Run a query over all files, a program for each file, or a job file
-  millrace run --sql 'SELECT max(bytes) FROM input' 'logs/*.csv'
+  millrace run "SELECT max(bytes) FROM 'logs/*.csv'"
   millrace run --command 'wc -w' 'books/**/*.txt'
   millrace run job.yaml
 
@@ -248,7 +249,7 @@ Exit statuses:
   1    the job or the command failed, or bad records were set aside
   2    invalid command line, job file or setting
   130  interrupted (143 for SIGTERM)`,
-		SilenceErrors: true, SilenceUsage: true, SuggestionsMinimumDistance: 2,
+		SilenceErrors: true, SilenceUsage: true,
 		Args: rootArgs,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			if cmd.Name() == cobra.ShellCompRequestCmd {
@@ -336,19 +337,34 @@ func (a *app) addRootFlags(root *cobra.Command) {
 }
 
 // rootArgs rejects an unknown command in args[0], and suggests a command with a similar name. If
-// args[0] names a job file, the error suggests `millrace run` instead.
+// args[0] is a query or names a job file, the error suggests `millrace run` instead.
 func rootArgs(cmd *cobra.Command, args []string) error {
 	switch {
 	case len(args) == 0:
 		return nil
-	case jobflags.IsJobFile(args[0]):
-		return usage("unknown command %q; to run a job file: millrace run %s", args[0], args[0])
+	case jobflags.IsQuery(args[0]):
+		return usage("a query needs a command: millrace run QUERY")
+	case jobflags.IsSQL(args[0]), jobflags.IsJobFile(args[0]):
+		return usage("unknown command %q; to run this file: millrace run %s", args[0], args[0])
 	}
 	text := fmt.Sprintf("unknown command %q", args[0])
-	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
+	if near := similarCommands(cmd, args[0]); len(near) > 0 {
 		text += ": did you mean " + strings.Join(near, " or ") + "?"
 	}
 	return usage("%s\nSee: %s --help", text, cmd.CommandPath())
+}
+
+// similarCommands returns the commands that the user may have meant by an unknown one: those that begin
+// with it, those that other tools call so, and those of which it is a misspelling.
+func similarCommands(root *cobra.Command, typed string) (names []string) {
+	for _, cmd := range root.Commands() {
+		isTypo := api.DidYouMean(typed, []string{cmd.Name()}, "") != ""
+		isSimilar := isTypo || strings.HasPrefix(cmd.Name(), typed) || slices.Contains(cmd.SuggestFor, typed)
+		if isSimilar && cmd.IsAvailableCommand() {
+			names = append(names, cmd.Name())
+		}
+	}
+	return names
 }
 
 // complete registers the values that a shell offers when the user presses Tab after the flag.

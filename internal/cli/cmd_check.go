@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -12,12 +11,14 @@ import (
 
 func (a *app) checkCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "check job.yaml…", Short: "Check job files for errors",
-		Long: `Check job files and print every error with its line, its column and a suggested
-fix. The job doesn't run, and no data is read.`,
+		Use: "check (job.yaml | query.sql | QUERY)…", Short: "Check job files and queries for errors",
+		Long: `Check job files and queries, and print each error with its line, its column and
+a suggested fix: wrong fields and values, the syntax of SQL, and missing Python
+files and functions. Nothing runs, and no data is read. To check the paths of
+the input and the names of its columns too, use millrace run --explain.`,
 		Example: `  millrace check job.yaml
-  millrace check --json *.yaml`,
-		Args: oneOrMore("which job files?"),
+  millrace check --json *.yaml *.sql`,
+		Args: oneOrMore("which job files or queries?"),
 		RunE: func(_ *cobra.Command, args []string) error { return a.check(args) },
 	}
 }
@@ -32,13 +33,12 @@ type faultJSON struct {
 	Meant   string `json:"meant"`
 }
 
-func (a *app) check(paths []string) error {
+func (a *app) check(args []string) error {
 	var all api.Faults
-	for _, path := range paths {
-		spec, err := jobflags.ReadFile(path)
-		faults := jobflags.CheckTimeZone(spec.GetTimeZone(), path)
-		if err != nil && !errors.As(err, &faults) {
-			return &exitError{statusUsage, err}
+	for _, arg := range args {
+		faults, err := jobflags.Check(arg)
+		if err != nil {
+			faults = api.Faults{{File: arg, Path: "the file", Problem: "can't be checked", Meant: err.Error()}}
 		}
 		all = append(all, faults...)
 	}

@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -16,7 +17,7 @@ func (a *app) explainCommand() *cobra.Command {
 is waiting. A plan with tables or exchanges is drawn as a tree. To see a plan
 without running a job, use millrace run --explain or millrace submit --explain.`,
 		Example: "  millrace explain k3x9a-7\n  millrace explain --json k3x9a-7 | jq .waiting",
-		Args:    exactlyOne(whichJob),
+		Args:    cobra.MatchAll(notAJobToRun, exactlyOne(whichJob)),
 	}
 	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		job, err := conn.Get(ctx, args[0])
@@ -29,6 +30,15 @@ without running a job, use millrace run --explain or millrace submit --explain.`
 		}
 		return a.printPlan(explained, job)
 	})
+}
+
+// notAJobToRun rejects a query or a job file in place of a job's ID. Their plans depend on the job flags,
+// and on where they would run.
+func notAJobToRun(_ *cobra.Command, args []string) error {
+	if len(args) > 0 && (jobflags.IsSQL(args[0]) || jobflags.IsJobFile(args[0])) {
+		return usage("explain takes the ID of a job on a cluster; for a query or a job file, use millrace run --explain or millrace submit --explain")
+	}
+	return nil
 }
 
 func (a *app) printPlan(explained *pb.ExplainJobResponse, job *pb.Job) error {

@@ -22,6 +22,9 @@ import (
 
 const runName = "run"
 
+// jobArgs describes the arguments of `run`, `submit` and `update` in their usage lines.
+const jobArgs = "[QUERY | query.sql | job.yaml] [input…]"
+
 const runLong = `Run a job on all cores of this machine. The input is files, folders, patterns
 (** matches subfolders), or - for standard input. Files are read in the order
 given, and a pattern's matches in name order.
@@ -41,15 +44,19 @@ The result goes to standard output unless you use -o. Records are printed as a
 table on a terminal, and as CSV in a pipe. A program's output is passed on
 unchanged. Progress and errors go to standard error.
 
+Without these flags, the first argument is a query, a .sql file with a query, or
+a job file. An argument that names an existing file is never taken for a query.
 With a job file, flags override its settings, and files named after it replace
 its input. All relative paths start at the working directory.`
 
 const runExample = `  # Count requests by status
-  millrace run 'logs/*.csv' --sql \
-    'SELECT status, count(*) AS n FROM input GROUP BY status ORDER BY n DESC'
+  millrace run "SELECT status, count(*) AS n FROM 'logs/*.csv' GROUP BY status"
 
   # Combine many CSV files into one Parquet file
-  millrace run --sql 'SELECT * FROM input' 'logs/*.csv' -o logs.parquet
+  millrace run 'SELECT * FROM input' 'logs/*.csv' -o logs.parquet
+
+  # Run the query in a file
+  millrace run report.sql 'logs/*.csv'
 
   # Join the input with another file
   millrace run 'logs/*.csv' --table users=users.csv \
@@ -78,7 +85,7 @@ const runExample = `  # Count requests by status
 
 func (a *app) runCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: runName + " [job.yaml] [file, folder or pattern…]", Short: "Run a job on this machine",
+		Use: runName + " " + jobArgs, Short: "Run a job on this machine",
 		Long: runLong, Example: runExample,
 	}
 	job, o := a.addJobFlags(cmd), addRunFlags(cmd)
@@ -136,7 +143,7 @@ func (j *newJob) parse(args []string) (err error) {
 	if j.Job, err = j.flags.Parse(args); err != nil {
 		return &exitError{statusUsage, err}
 	}
-	j.report.file, j.report.overwrite = j.OutputFile, j.Overwrite
+	j.report.file, j.report.overwrite, j.report.query = j.OutputFile, j.Overwrite, j.Query
 	return nil
 }
 

@@ -75,7 +75,7 @@ func submitGroups() []flagGroup {
 
 func (a *app) submitCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: submitName + " [job.yaml] [file, folder or pattern…]", Short: "Submit a job to a cluster",
+		Use: submitName + " " + jobArgs, Short: "Submit a job to a cluster",
 		Long: submitLong, Example: submitExample,
 	}
 	job, o := a.addClusterJobFlags(cmd)

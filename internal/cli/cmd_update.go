@@ -22,7 +22,7 @@ const updateExample = `  # Switch to the query in job.yaml
 
 func (a *app) updateCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "update ID [job.yaml] [file, folder or pattern…]", Short: "Replace a streaming job with a new version",
+		Use: "update ID " + jobArgs, Short: "Replace a streaming job with a new version",
 		Long: updateLong, Example: updateExample, Args: cobra.MinimumNArgs(1),
 	}
 	job, o := a.addClusterJobFlags(cmd)

@@ -45,6 +45,7 @@ type reportOptions struct {
 	format    string // from --output-format; empty to choose automatically
 	file      string // the result file from --output; empty if the result goes to standard output or a folder
 	overwrite bool
+	query     jobflags.Query // lets errors point into the query's file
 }
 
 // addReportFlags adds the flags of every command that waits for a job and reports its progress.
@@ -337,8 +338,9 @@ func (r *reporter) printOutcome() error {
 func (r *reporter) printProblems() {
 	job, stderr := r.summary.GetJob(), r.app.stderr
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
-		view.WriteFailure(stderr, "the job", job.GetFailure(), jobflags.WithFlagNames)
-		view.WriteHints(stderr, view.FailureHint(job.GetFailure(), r.spec), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.retryHint())
+		reword := func(message string) string { return r.options.query.WithPlace(jobflags.WithFlagNames(message)) }
+		view.WriteFailure(stderr, "the job", job.GetFailure(), reword)
+		view.WriteHints(stderr, view.FailureHint(job.GetFailure(), r.spec), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.uploadHint(), r.retryHint())
 	}
 	if !r.options.quiet || r.hasBadRecords() {
 		view.WriteSetAside(stderr, job.GetStats(), r.lettersHint())
@@ -346,6 +348,14 @@ func (r *reporter) printProblems() {
 	if r.hasBadRecords() && job.GetState() == pb.JobState_JOB_STATE_DONE {
 		view.WriteHints(stderr, "the exit status is 1; --allow-bad makes it 0")
 	}
+}
+
+// uploadHint suggests --upload if a job on a cluster has failed because the workers can't see its input.
+func (r *reporter) uploadHint() string {
+	if r.conn == nil {
+		return ""
+	}
+	return view.UploadHint(r.summary.GetJob().GetFailure(), r.spec)
 }
 
 // retryHint returns advice on how to continue a failed job, or "" if the job can't be continued.

@@ -87,6 +87,20 @@ func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
 	return input + " was read as lines of text: set its format with --format csv or --format json"
 }
 
+// unseenPath matches the errors of a worker that may not read a path, or that doesn't find it.
+var unseenPath = regexp.MustCompile(`--data-root|no such file|no file matches`)
+
+// UploadHint suggests --upload if the workers of a cluster can't see a job's input. Otherwise it returns
+// "". The spec may be nil.
+func UploadHint(f *pb.Failure, spec *pb.JobSpec) string {
+	folder := spec.GetSink().GetFiles().GetFolder()
+	aboutOutput := folder != "" && strings.Contains(f.GetMessage(), folder+" ")
+	if spec.GetFollow() != nil || aboutOutput || !unseenPath.MatchString(f.GetMessage()) {
+		return ""
+	}
+	return "if the files are only on this machine, submit --upload sends them to the workers"
+}
+
 // RetryHint suggests the `millrace retry` command for a failed job. It returns "" if a retry wouldn't
 // help. If outputFile is not empty, the hint adds a `millrace result` command to write that file,
 // because `millrace retry` doesn't know the file's path.

@@ -20,6 +20,8 @@ import (
 type Job struct {
 	// Spec is the job's specification, already validated by api.Check.
 	Spec *pb.JobSpec
+	// Query is the query from the command line. It is empty if the job has none, or comes from a job file.
+	Query Query
 	// OutputFile is the path of a single output file, as in -o out.parquet. The client writes this file.
 	// The path is empty if the result goes to a folder or to standard output.
 	OutputFile string
@@ -29,17 +31,21 @@ type Job struct {
 	Warning string
 }
 
-// Parse builds the job from the parsed flags and the command's arguments. The arguments are an optional
-// job file and then the input paths. Any error means that the user's command is wrong. If the job fails
+// Parse builds the job from the parsed flags and the command's arguments. Unless a flag such as --sql
+// or --command says what to do, the first argument is a query, a query file or a job file. The other
+// arguments are the input paths. Any error means that the user's command is wrong. If the job fails
 // validation, the error is an api.Faults.
 func (f *Flags) Parse(args []string) (*Job, error) {
 	if f.countGiven(Processors...) > max(f.countGiven("mapper", "reducer"), 1) {
 		return nil, errors.New("use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file")
 	}
+	query, args, err := f.takeQuery(args)
+	if err != nil {
+		return nil, err
+	}
 	spec := &pb.JobSpec{}
 	if !f.anyGiven(Processors...) && len(args) > 0 && IsJobFile(args[0]) {
-		var err error
-		if spec, err = ReadFile(args[0]); err != nil {
+		if spec, err = readJob(args[0]); err != nil {
 			return nil, err
 		}
 		f.fromFile, args = true, args[1:]
@@ -49,8 +55,18 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 		s := ensureSource(spec)
 		s.Files, s.Stdin, s.Records, s.Range = args, false, nil, nil
 	}
+	return f.finish(&Job{Spec: spec, Query: query, Warning: f.jobFileAsInput(args)})
+}
+
+// ParseInput builds the job that reads all records of the given paths. The flags come from AddInput.
+func (f *Flags) ParseInput(paths []string) (*Job, error) {
+	return f.finish(&Job{Spec: queryOver(paths, "FROM input")})
+}
+
+// finish applies the flags to a job, fills in what workers can't know, and validates the job.
+func (f *Flags) finish(job *Job) (*Job, error) {
+	spec := job.Spec
 	f.apply(spec)
-	job := &Job{Spec: spec, Warning: f.jobFileAsInput(args)}
 	if err := f.resolveOutput(job); err != nil {
 		return nil, err
 	}
@@ -63,8 +79,8 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	if spec.GetTimeZone() == "" {
 		spec.TimeZone = localTimeZone()
 	}
-	if faults := append(api.Check(spec), CheckTimeZone(spec.GetTimeZone(), "")...); len(faults) > 0 {
-		return nil, f.translate(faults)
+	if faults := append(api.Check(spec), checkTimeZone(spec.GetTimeZone())...); len(faults) > 0 {
+		return nil, f.translate(job.Query.placed(faults))
 	}
 	return job, nil
 }
@@ -81,17 +97,18 @@ func (f *Flags) jobFileAsInput(inputs []string) string {
 	if info, err := os.Stat(inputs[0]); err != nil || !info.Mode().IsRegular() || info.Size() > usualJobBytes {
 		return ""
 	}
-	if _, err := ReadFile(inputs[0]); err != nil {
+	if _, err := readJob(inputs[0]); err != nil {
 		return ""
 	}
-	return "the job file " + inputs[0] + " is read as input: to run it as a job, remove --sql, --command, --python or --function"
+	return "the job file " + inputs[0] + " is read as input: to run it as a job, remove the query, --command, --python or --function"
 }
 
 // checkComplete checks that the job has stages and an input. Its error tells the user what to add.
 func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 	switch {
 	case len(spec.GetStages()) == 0:
-		return fmt.Errorf("nothing to do: give a job file, or one of --sql, --command, --python and --function\nSee: %s --help", f.cmd.CommandPath())
+		return fmt.Errorf("nothing to do: give a query, a .sql file or a job file as the first argument, "+
+			"or one of --sql, --command, --python and --function\nSee: %s --help", f.cmd.CommandPath())
 	case !api.LacksInput(spec):
 		return nil
 	case spec.GetFollow() == nil && spec.GetStages()[0].GetSql() != "":
@@ -105,8 +122,8 @@ func IsJobFile(path string) bool {
 	return slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(filepath.Ext(path)))
 }
 
-// ReadFile reads and checks a job file. The path "-" means standard input.
-func ReadFile(path string) (*pb.JobSpec, error) {
+// readJob reads and checks a job file, as api.ParseJob does. The path "-" means standard input.
+func readJob(path string, more ...func(*pb.JobSpec) api.Faults) (*pb.JobSpec, error) {
 	file, name := os.Stdin, "stdin"
 	if path != "-" {
 		opened, err := os.Open(path)
@@ -120,5 +137,5 @@ func ReadFile(path string) (*pb.JobSpec, error) {
 	if err != nil {
 		return nil, fmt.Errorf("job file: %w", err)
 	}
-	return api.ParseJob(data, name)
+	return api.ParseJob(data, name, more...)
 }

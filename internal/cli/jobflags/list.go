@@ -26,6 +26,16 @@ func Add(cmd *cobra.Command) *Flags {
 	return f
 }
 
+// AddInput defines only the job flags that say how the input is read. After cmd has parsed its command
+// line, call Flags.ParseInput.
+func AddInput(cmd *cobra.Command) *Flags {
+	f := &Flags{cmd: cmd}
+	f.source()
+	f.timeZone()
+	f.maxBad()
+	return f
+}
+
 // Processors lists the flags that create the job's stages.
 var Processors = []string{"sql", "command", "python", "function", "mapper", "reducer"}
 
@@ -59,7 +69,7 @@ func (f *Flags) countGiven(names ...string) int {
 }
 
 func (f *Flags) processors() {
-	f.text("sql", "stages[].sql", "query", "run a SQL query; FROM input reads the whole input, FROM batch one batch at a time").inStages(onlyStage)
+	f.text("sql", "stages[].sql", "query", "run a SQL query, or the one in a .sql file; FROM input reads the whole input, FROM batch one batch at a time").inStages(onlyStage)
 	f.text("command", "stages[].command", "program", "run a program for each file or batch, with the records on its standard input").inStages(onlyStage)
 	f.text("python", "stages[].python", "FILE.py:FUNCTION", "call a Python function for each record").inStages(onlyStage)
 	f.text("function", "stages[].function", "name", "call a Go function that is compiled into this binary").inStages(onlyStage)
@@ -67,8 +77,12 @@ func (f *Flags) processors() {
 	f.text("columns", "stages[].columns", "columns", "the output columns of the program or Python function, such as 'id BIGINT, name VARCHAR'").inStages(lastUserCode)
 	f.field("table", "tables", "name a file, folder or pattern as a table, such as users=users.csv (repeatable)")
 	f.tableOptions()
-	f.text("time-zone", "time_zone", "name", "the time zone for queries, such as Europe/Vienna (default local)")
+	f.timeZone()
 	f.text("name", "name", "name", "a name for the job, shown in lists")
+}
+
+func (f *Flags) timeZone() {
+	f.text("time-zone", "time_zone", "name", "the time zone for queries, such as Europe/Vienna (default local)")
 }
 
 func (f *Flags) source() {
@@ -139,8 +153,12 @@ func (f *Flags) limits() {
 	f.field("retries", "retries", "retry a failed batch this many times (default 3)")
 	f.field("timeout", "limits.batch_timeout", "stop a batch attempt that runs longer than this")
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records instead of failing (default 0)", parseMaxBad)
+	f.maxBad()
 	f.field("max-concurrency", "limits.max_concurrency", "run at most this many batches at once")
+}
+
+func (f *Flags) maxBad() {
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records instead of failing (default 0)", parseMaxBad)
 }
 
 // AddSharing adds the flags for sharing a cluster with other jobs.

@@ -19,7 +19,7 @@ func embedModules(spec *pb.JobSpec) error {
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
 			continue
 		}
-		text, err := readModule(path)
+		text, err := readText(path)
 		if err != nil {
 			return fmt.Errorf("the Python function %s: %w", stage.GetPython(), err)
 		}
@@ -28,9 +28,9 @@ func embedModules(spec *pb.JobSpec) error {
 	return nil
 }
 
-// readModule reads a Python file. It stops one byte after the size limit, so that api.Check can
-// report a file that is too large.
-func readModule(path string) (string, error) {
+// readText reads a Python file or a query file. It stops one byte after the size limit, so that
+// api.Check can report a file that is too large.
+func readText(path string) (string, error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return "", err

@@ -32,9 +32,9 @@ func localTimeZone() string {
 	return name
 }
 
-// CheckTimeZone returns a fault if the named time zone is unknown to both the system and DuckDB. If the
-// binary was built without DuckDB, every name passes. The fault mentions jobFile, which may be empty.
-func CheckTimeZone(name, jobFile string) api.Faults {
+// checkTimeZone returns a fault if the named time zone is unknown to both the system and DuckDB. If the
+// binary was built without DuckDB, every name passes.
+func checkTimeZone(name string) api.Faults {
 	// Try the system's time zones first, because opening DuckDB is slow.
 	if _, err := time.LoadLocation(name); err == nil {
 		return nil
@@ -47,5 +47,5 @@ func CheckTimeZone(name, jobFile string) api.Faults {
 	if db.Exec(context.Background(), "SET TimeZone = "+duckdb.QuoteString(name)) == nil {
 		return nil
 	}
-	return api.Faults{{File: jobFile, Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
+	return api.Faults{{Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
 }

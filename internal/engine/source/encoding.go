@@ -56,3 +56,9 @@ func encoded(src *pb.Source) bool {
 	from, err := encodingOf(src.GetEncoding())
 	return from != nil || err != nil
 }
+
+// KnowsEncoding reports whether text in the named encoding can be read.
+func KnowsEncoding(name string) bool {
+	_, err := encodingOf(name)
+	return err == nil
+}

@@ -1,0 +1,79 @@
+package jobflags
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// Check returns the faults of a job file, a query file or a query. It finds the faults that need
+// neither the data nor a worker. The error says that the file can't be read.
+func Check(arg string) (api.Faults, error) {
+	if IsSQL(arg) {
+		q, err := readQuery(arg)
+		if err != nil {
+			return nil, err
+		}
+		spec := queryOver([]string{Stdout}, q.Text) // the input is only named when the query runs
+		return q.placed(append(api.Check(spec), localFaults(spec)...)), nil
+	}
+	_, err := readJob(arg, localFaults)
+	if faults, ok := errors.AsType[api.Faults](err); ok {
+		return faults, nil
+	}
+	return nil, err
+}
+
+// queryOver returns a job that runs a query over files.
+func queryOver(files []string, query string) *pb.JobSpec {
+	return &pb.JobSpec{Source: &pb.Source{Files: files}, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: query}}}}
+}
+
+// localFaults returns the faults that api.Check can't see, because they depend on files or on the engine.
+func localFaults(spec *pb.JobSpec) api.Faults {
+	faults := append(checkTimeZone(spec.GetTimeZone()), checkEncoding("source", spec.GetSource())...)
+	for name, options := range spec.GetTableOptions() {
+		faults = append(faults, checkEncoding("table_options."+name, options)...)
+	}
+	return append(faults, checkModules("stages", spec.GetStages())...)
+}
+
+func checkEncoding(at string, s *pb.Source) api.Faults {
+	if source.KnowsEncoding(s.GetEncoding()) {
+		return nil
+	}
+	return api.Faults{{Path: at + ".encoding", Problem: "is " + strconv.Quote(s.GetEncoding()), Meant: "a known encoding, such as latin-1 or utf-16"}}
+}
+
+// checkModules returns a fault for each Python stage whose file can't be read or lacks the function. The
+// parameter list is the path of the stages in the job.
+func checkModules(list string, stages []*pb.Stage) (faults api.Faults) {
+	for i, stage := range stages {
+		at := fmt.Sprintf("%s[%d]", list, i)
+		faults = append(faults, checkModules(at+".repeat.stages", stage.GetRepeat().GetStages())...)
+		path, function, ok := api.SplitPython(stage.GetPython())
+		if !ok || stage.GetPythonOptions().GetModule() != "" {
+			continue
+		}
+		text, err := readText(path)
+		if failed, ok := errors.AsType[*fs.PathError](err); ok {
+			faults = append(faults, api.Fault{Path: at + ".python", Problem: "names the file " + path, Meant: failed.Err.Error()})
+		} else if !mayDefine(text, function) {
+			faults = append(faults, api.Fault{Path: at + ".python", Problem: "names the function " + function, Meant: path + " doesn't define it"})
+		}
+	}
+	return faults
+}
+
+// mayDefine reports whether the text of a Python module can define a name, such as Cleaner.parse. Only
+// Python knows for sure, but checking a job must not run its code.
+func mayDefine(module, name string) bool {
+	first, _, _ := strings.Cut(name, ".")
+	return strings.Contains(module, first) || strings.Contains(module, "import *")
+}

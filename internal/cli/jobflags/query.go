@@ -1,0 +1,120 @@
+package jobflags
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+)
+
+// queryWord matches a word that nearly every query has.
+var queryWord = regexp.MustCompile(`(?i)\b(select|from)\b`)
+
+// IsQuery reports whether an argument is the text of a query, and not a path. The name of an existing
+// file is always a path. Any other argument is a query if it has a space, a quote or a parenthesis.
+// The exception is a name such as "my job.yaml", which is more likely a missing file.
+func IsQuery(arg string) bool {
+	if !strings.ContainsAny(arg, " \t\n'(") {
+		return false
+	}
+	if _, err := os.Lstat(arg); err == nil {
+		return false
+	}
+	return !IsJobFile(arg) && !isQueryFile(arg) || queryWord.MatchString(arg)
+}
+
+// IsSQL reports whether an argument is a query, or the path of a file with a query.
+func IsSQL(arg string) bool { return IsQuery(arg) || isQueryFile(arg) }
+
+func isQueryFile(path string) bool { return strings.ToLower(filepath.Ext(path)) == ".sql" }
+
+// Query is a query from the command line.
+type Query struct {
+	Text string
+	// File is the path of the file that holds the text. It is empty if the user typed the text.
+	File string
+}
+
+// readQuery returns the query that an argument or the value of --sql stands for.
+func readQuery(arg string) (Query, error) {
+	if !isQueryFile(arg) || IsQuery(arg) {
+		return Query{Text: arg}, nil
+	}
+	text, err := readText(arg)
+	if err != nil {
+		return Query{}, fmt.Errorf("query file: %w", err)
+	}
+	const byteOrderMark = "\uFEFF"
+	if text = strings.TrimPrefix(text, byteOrderMark); strings.TrimSpace(text) == "" {
+		return Query{}, fmt.Errorf("the query file %s is empty", arg)
+	}
+	return Query{Text: text, File: arg}, nil
+}
+
+// takeQuery finds the query of a command line, and makes its text the value of --sql. Without a flag
+// such as --sql or --command, the first argument can be the query. takeQuery returns the other arguments.
+func (f *Flags) takeQuery(args []string) (q Query, rest []string, err error) {
+	flags := f.cmd.Flags()
+	switch {
+	case f.anyGiven("sql"):
+		q, err = readQuery(flags.Lookup("sql").Value.String())
+	case !f.anyGiven(Processors...) && len(args) > 0 && IsSQL(args[0]):
+		q, err = readQuery(args[0])
+		args = args[1:]
+	default:
+		return Query{}, args, nil
+	}
+	if err != nil {
+		return Query{}, nil, err
+	}
+	return q, args, flags.Set("sql", q.Text)
+}
+
+// errorExcerpt matches the end of DuckDB's errors: a part of one line of the query, and a caret below
+// the mistake. Dots stand for the omitted parts of a long line.
+var errorExcerpt = regexp.MustCompile(`(?m)^(LINE (\d+): (?:\.\.\.)?)(.*?)(?:\.\.\.)?\r?\n( *)\^`)
+
+// place returns the line and the column of the query at which an error from DuckDB points, counted from
+// 1. It returns 0 and 0 if the error quotes no part of the query.
+func (q Query) place(message string) (line, column int) {
+	match := errorExcerpt.FindStringSubmatch(message)
+	if match == nil {
+		return 0, 0
+	}
+	label, excerpt, indent := match[1], match[3], match[4]
+	lines := strings.Split(q.Text, "\n")
+	if line, _ = strconv.Atoi(match[2]); line < 1 || line > len(lines) {
+		return 0, 0
+	}
+	before, _, found := strings.Cut(lines[line-1], excerpt)
+	if !found { // the error is about a query that the planner has written
+		return 0, 0
+	}
+	return line, len([]rune(before)) + max(len(indent)-len(label), 0) + 1
+}
+
+// WithPlace puts the file, the line and the column before an error that points into a query file. It
+// returns other messages unchanged.
+func (q Query) WithPlace(message string) string {
+	if line, column := q.place(message); line > 0 && q.File != "" {
+		return fmt.Sprintf("%s:%d:%d: %s", q.File, line, column, message)
+	}
+	return message
+}
+
+// placed returns the faults of a job that has this query. If the query is from a file, its faults point
+// into that file.
+func (q Query) placed(faults api.Faults) api.Faults {
+	for i := range faults {
+		if f := &faults[i]; q.Text != "" && f.Path == "stages[0].sql" {
+			if f.Path, f.File = "the query", q.File; q.File != "" {
+				f.Line, f.Column = q.place(f.Problem + "\n" + f.Meant)
+			}
+		}
+	}
+	return faults
+}

@@ -14,7 +14,7 @@ import (
 
 func (a *app) getCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "get ID", Short: "Show a job's status", SuggestFor: []string{"describe", "status", "show", "inspect"},
+		Use: "get ID", Short: "Show a job's status", SuggestFor: []string{"status", "show", "inspect"},
 		Long: `Show a job's state, its statistics, and why it is waiting or has failed. Batches
 that ran again because their output was lost are counted separately.
 

@@ -103,10 +103,16 @@ func (a *app) runCommand() *cobra.Command {
 type runOptions struct{ runner.Local }
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
-	o, f := &runOptions{}, settings.Flags{FlagSet: cmd.Flags()}
-	f.Count(&o.Slots, "slots", "all cores", 1, "run this many batches at once")
+	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
 	f.StringVar(&o.Store, "store", "", "save progress in this `folder` or bucket URL, so the same command continues after a failure or an interruption")
 	f.StringVar(&o.Key, "key", "", "identify the job in --store by this `text` instead of by its settings and files")
+	return o
+}
+
+// addResourceFlags adds the flags that limit a job in this process.
+func addResourceFlags(cmd *cobra.Command) *runOptions {
+	o, f := &runOptions{}, settings.Flags{FlagSet: cmd.Flags()}
+	f.Count(&o.Slots, "slots", "all cores", 1, "run this many batches at once")
 	f.Bytes(&o.MemoryBytes, "max-memory", "70% of free memory, at most 768MiB", 1, "the memory limit for batches")
 	return o
 }
@@ -171,13 +177,18 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) error {
 		return err
 	}
 	defer r.close()
+	return r.finish(a.runHere(ctx, r, job, o), r.printOutcome)
+}
+
+// runHere gives this process to a job, and runs it. The reporter gets the job's events and result.
+func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
 	o.MemoryBytes = cmp.Or(o.MemoryBytes, job.Spec.GetLimits().GetMaxMemoryBytes())
 	if err := o.finish(); err != nil {
 		return err
 	}
 	o.Functions, o.Version, o.Logger, o.AllowBad = a.functions, Version, a.logger(r.bar), job.report.allowBad
 	limitProcessMemory(job.Spec, o.MemoryBytes)
-	return r.finish(runner.Run(ctx, job.Spec, o.Local, r.runnerOptions()), r.printOutcome)
+	return runner.Run(ctx, job.Spec, o.Local, r.runnerOptions())
 }
 
 // limitProcessMemory configures DuckDB and Go's garbage collector for a process that runs one job.

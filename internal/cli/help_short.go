@@ -44,6 +44,15 @@ var commonFlags = map[string][]commonFlag{
 		{"slots", "run this many batches at once"},
 		{"quiet", "hide progress and the summary"},
 	}),
+	"millrace describe": {
+		{"format", "the input's format, if it is not detected"},
+		{"types", "override the detected column types"},
+		{"csv-delimiter", "the field separator, if it is not detected"},
+		{"csv-header", "the first line is a header; =false if it is data"},
+		{"csv-null", "a value that means NULL, such as NA"},
+		{"max-bad", "set up to this many bad records aside"},
+		jsonInBrief,
+	},
 	"millrace submit": slices.Concat([]commonFlag{
 		{"wait", "wait for the job, and print its result"},
 		{"upload", "upload files that the workers can't see"},
@@ -85,7 +94,7 @@ var commonFlags = map[string][]commonFlag{
 
 // commonCommands are the commands that millrace -h shows.
 var commonCommands = []string{
-	"run", "check", "coordinator", "worker", "submit", "list", "get", "watch", "result", "logs", "retry", "cancel", "workers", "top",
+	"run", "describe", "check", "coordinator", "worker", "submit", "list", "get", "watch", "result", "logs", "retry", "cancel", "workers", "top",
 }
 
 // addShortHelp makes -h print a short help for every command whose full help has more than

@@ -109,7 +109,7 @@ func TestUsageErrorsSuggestAFix(t *testing.T) {
 	}{
 		{[]string{"rum"}, "did you mean rm or run?"},
 		{[]string{"job.yaml"}, "millrace run job.yaml"},
-		{[]string{"describe"}, "did you mean get?"},
+		{[]string{"status"}, "did you mean get?"},
 		{[]string{"run", "-j4"}, "did you mean --slots?"},
 		{[]string{"list", "-o", "json"}, "did you mean --json?"},
 		{[]string{"worker", "--server", "host:7400"}, "did you mean --join?"},

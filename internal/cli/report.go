@@ -48,12 +48,18 @@ type reportOptions struct {
 	query     jobflags.Query // lets errors point into the query's file
 }
 
-// addReportFlags adds the flags of every command that waits for a job and reports its progress.
-func (a *app) addReportFlags(cmd *cobra.Command, o *reportOptions) {
+// addOutcomeFlags adds the flags of every command that waits for a job.
+func addOutcomeFlags(cmd *cobra.Command, o *reportOptions) {
 	f := cmd.Flags()
 	f.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary")
 	f.BoolVar(&o.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
 	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines")
+}
+
+// addReportFlags adds the flags of addOutcomeFlags, and those that write a job's details to files.
+func (a *app) addReportFlags(cmd *cobra.Command, o *reportOptions) {
+	addOutcomeFlags(cmd, o)
+	f := cmd.Flags()
 	f.Var(reportPath(&o.stats), statsFlag, "write detailed statistics to this `file`, as JSON")
 	f.Var(reportPath(&a.events.path), eventsFlag, "write progress, program output, bad records and the outcome to this `file` or pipe, as JSON lines")
 }

@@ -41,6 +41,10 @@ type Local struct {
 	// AllowBad treats a job as finished even if the job has set bad records aside. Otherwise such a job
 	// stays in Store, and the next run retries these records.
 	AllowBad bool
+
+	// Revise, if set, gets the job's plan before the job runs, and may change the job's stages. Pipes are
+	// read only once for both. It can't be used with Store.
+	Revise func(*pb.ExplainJobResponse) error
 }
 
 // Run runs a job in this process. It may modify spec. An interruption cancels the job; but if
@@ -109,9 +113,12 @@ func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err 
 		return err
 	}
 	r.client = cluster.Client
-	if stored != nil {
+	switch {
+	case stored != nil:
 		err = stored.follow(ctx, cluster)
-	} else {
+	case local.Revise != nil:
+		err = r.runRevised(ctx, cluster.Alive(), local.Revise)
+	default:
 		err = r.runOnce(ctx, cluster.Alive())
 	}
 	return cmp.Or(err, cluster.Close())
@@ -134,6 +141,20 @@ func (r *run) runOnce(ctx, calls context.Context) error {
 		r.cancelAfter(ctx, calls, delay)
 	})()
 	return r.follow(ctx, calls)
+}
+
+// runRevised plans the job, lets the caller revise it, and then runs it.
+func (r *run) runRevised(ctx, calls context.Context, revise func(*pb.ExplainJobResponse) error) error {
+	r.Explain = true
+	if err := r.runOnce(ctx, calls); err != nil {
+		return err
+	}
+	explained := r.summary.Explanation
+	r.Explain, r.summary = false, &pb.Summary{Local: r.summary.Local}
+	if err := revise(explained); err != nil {
+		return err
+	}
+	return r.runOnce(ctx, calls)
 }
 
 // console connects a streaming job to standard input and to r.Output. The parameter resumable says

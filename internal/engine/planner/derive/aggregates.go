@@ -108,6 +108,8 @@ func (p *parts) takeApart(a *aggregate) error {
 		return p.takeAverage(a)
 	case combinable[name] && one:
 		a.final = p.add(a.call(name, a.args[0]), name+"(%s)", "")
+	case name == "bitstring_agg" && len(a.args) == 3: // with its bounds, so that all partials have one length
+		a.final = p.add(a.call(name, strings.Join(a.args, ", ")), "bit_or(%s)", "")
 	case moments[name].name != "" && one:
 		p.takeMoments(a)
 	case extremeBy[name] != "" && len(a.args) == 2:

@@ -1,0 +1,98 @@
+// Package describe has the content of `millrace describe`: what a plan says about an input, the query
+// that summarizes its columns, and the text of both. It runs no job and reads no file.
+package describe
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Input describes the files of an input. Its JSON form is the output of --json.
+type Input struct {
+	Files int64 `json:"files"`
+	// Bytes is the size of the files as they are stored.
+	Bytes  int64  `json:"bytes"`
+	Format string `json:"format"`
+	// Compression lists the compressions of the first files. It is empty if they aren't compressed.
+	Compression []string `json:"compression"`
+	// CSV is nil for other formats.
+	CSV *Dialect `json:"csv,omitempty"`
+	// Notes are the planner's sentences, such as those about doubtful guesses.
+	Notes   []string `json:"notes"`
+	Records int64    `json:"records"`
+	Columns []Column `json:"columns"`
+}
+
+// Dialect is the dialect of CSV files. Each field is named after its flag, such as --csv-skip.
+type Dialect struct {
+	Delimiter string   `json:"delimiter"`
+	Quote     string   `json:"quote"`
+	Escape    string   `json:"escape"`
+	Header    bool     `json:"header"`
+	Skip      uint32   `json:"skip"`
+	Comment   string   `json:"comment"`
+	Null      []string `json:"null,omitempty"`
+	Decimal   string   `json:"decimal,omitempty"`
+	Thousands string   `json:"thousands,omitempty"`
+}
+
+// Column describes one column.
+type Column struct {
+	Name string `json:"name"`
+	Type string `json:"type"`
+	// TimeFormat is the strftime format of dates or times in text, unless that is ISO 8601.
+	TimeFormat string `json:"time_format,omitempty"`
+	// Summary is nil until the data has been read, and for the columns after the first maxSummarized.
+	*Summary
+}
+
+// Summary describes the values of a column. A field is nil if it doesn't apply to these values.
+type Summary struct {
+	Nulls int64 `json:"nulls"`
+	// Distinct estimates the number of different values, without NULL.
+	Distinct int64    `json:"approx_distinct"`
+	Min      *string  `json:"min"`
+	Max      *string  `json:"max"`
+	Mean     *float64 `json:"mean"`
+	// Stddev is the sample standard deviation.
+	Stddev *float64 `json:"stddev"`
+}
+
+// New describes an input from the plan of the query FROM input. The parameter bytes is the size of all
+// files, of which the plan shows only the first.
+func New(explained *pb.ExplainJobResponse, bytes int64) *Input {
+	plan := explained.GetPlan()
+	in := &Input{
+		Files: explained.GetFragments(), Bytes: bytes, Format: api.ShortName(plan.GetFormat()),
+		Compression: []string{}, Notes: append([]string{}, plan.GetNotes()...),
+	}
+	for _, f := range plan.GetFragments() {
+		if name := api.ShortName(f.GetCompression()); f.GetCompression() > pb.Compression_COMPRESSION_NONE && !slices.Contains(in.Compression, name) {
+			in.Compression = append(in.Compression, name)
+		}
+	}
+	if plan.GetFormat() == pb.Format_FORMAT_CSV {
+		in.CSV = dialectOf(plan.GetCsv())
+	}
+	timeFormats := map[string]string{}
+	for _, c := range plan.GetColumns() {
+		timeFormats[c.GetName()] = c.GetTimeFormat()
+	}
+	for _, c := range plan.GetResultColumns() {
+		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: timeFormats[c.GetName()]})
+	}
+	return in
+}
+
+func dialectOf(csv *pb.Csv) *Dialect {
+	d := &Dialect{
+		Delimiter: csv.GetDelimiter(), Quote: csv.GetQuote(), Escape: csv.GetEscape(), Header: csv.GetHeader(), Skip: csv.GetSkip(),
+		Comment: csv.GetComment(), Null: csv.GetNulls(), Decimal: csv.GetDecimal(), Thousands: csv.GetThousands(),
+	}
+	if d.Delimiter == api.WhitespaceDelimiter {
+		d.Delimiter = "whitespace"
+	}
+	return d
+}

@@ -37,7 +37,7 @@ const describeExample = `  # Describe a file, or all files of a folder
 
 func (a *app) describeCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "describe input…", Short: "Show the format and the columns of files, with a summary",
+		Use: "describe (file, folder or pattern)…", Short: "Show the format and the columns of files, with a summary",
 		Long: describeLong, Example: describeExample,
 		Args: oneOrMore("which files? Name files, folders or patterns, or - for standard input"),
 	}

@@ -18,7 +18,7 @@ func TestDescribe(t *testing.T) {
 		"in/k=a/1.csv": "id;\"the name\";day;x\n1;Ann;31.01.2026;NA\n2;Bob;01.02.2026;nan\n",
 		"in/k=b/2.csv": "id;\"the name\";day;x\n6;Ann;02.02.2026;1.5\n",
 	})
-	w.want(w.run("", "describe", "--csv-null", "NA", "--csv-date-format", "%d.%m.%Y", "in"), 0, `files    2 (101 B)
+	w.want(w.run("", "describe", "--csv-null", "NA", "--csv-date-format", "%d.%m.%Y", "in"), 0, `files    2 (102 B)
 format   csv
 dialect  delimiter ';', quote '"', header, null 'NA'
 columns  id BIGINT, the name VARCHAR, day DATE, x DOUBLE, k VARCHAR
@@ -90,7 +90,7 @@ func TestTheSummaryIsSplit(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "n,x,s\n1,0.5,a\n2,1.5,b\n3,2.5,a\n"})
 	input := describe.Input{Columns: []describe.Column{{Name: "n", Type: "BIGINT"}, {Name: "x", Type: "DOUBLE"}, {Name: "s", Type: "VARCHAR"}}}
-	if plan := w.run("", "run", "--explain", input.Query(), "a.csv"); !strings.Contains(plan.stdout, "partial aggregates") {
+	if plan := w.run("", "run", "--explain", "--batches", "3", input.Query(), "a.csv"); !strings.Contains(plan.stdout, "partial aggregates") {
 		t.Errorf("%+v", plan)
 	}
 	split := w.run("", "run", "--batches", "3", "--output-format", "json", input.Query(), "a.csv")

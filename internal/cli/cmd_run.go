@@ -23,7 +23,7 @@ import (
 const runName = "run"
 
 // jobArgs describes the arguments of `run`, `submit` and `update` in their usage lines.
-const jobArgs = "[QUERY | query.sql | job.yaml] [input…]"
+const jobArgs = "[QUERY | query.sql | job.yaml] [file…]"
 
 const runLong = `Run a job on all cores of this machine. The input is files, folders, patterns
 (** matches subfolders), or - for standard input. Files are read in the order

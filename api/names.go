@@ -67,7 +67,7 @@ func DidYouMean(given string, known []string, fallback string) string {
 		return fallback
 	}
 	typed := normalized(given)
-	best, distance := "", max(1, len(typed)/3)+1
+	best, distance := "", max(1, len(strings.TrimLeft(given, "-"))/3)+1
 	for _, name := range known {
 		if len(name) > 2*maxQuotedBytes { // too long to be similar, and expensive to compare
 			continue

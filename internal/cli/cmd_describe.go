@@ -20,7 +20,7 @@ import (
 const describeLong = `Show how Millrace reads an input: its format, its CSV dialect, and its columns
 with their types. These appear at once. Then all records are read, for a summary
 of each column: NULLs, distinct values, minimum, maximum, mean and standard
-deviation. The number of distinct values is an estimate.
+deviation. In a large input, the number of distinct values is an estimate.
 
 The input is files, folders, patterns, or - for standard input. As in millrace
 run, all files together are one table.`

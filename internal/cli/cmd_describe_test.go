@@ -25,12 +25,12 @@ columns  id BIGINT, the name VARCHAR, day DATE, x DOUBLE, k VARCHAR
 times    day as %d.%m.%Y
 records  3
 
-COLUMN    TYPE     NULLS  ~DISTINCT  MIN         MAX         MEAN   STDDEV
-id        BIGINT       0          3  1           6              3  2.64575
-the name  VARCHAR      0          2  Ann         Bob
-day       DATE         0          3  2026-01-31  2026-02-02
-x         DOUBLE       1          2  1.5         nan
-k         VARCHAR      0          2  a           b
+COLUMN    TYPE     NULLS  DISTINCT  MIN         MAX         MEAN   STDDEV
+id        BIGINT       0         3  1           6              3  2.64575
+the name  VARCHAR      0         2  Ann         Bob
+day       DATE         0         3  2026-01-31  2026-02-02
+x         DOUBLE       1         2  1.5         nan
+k         VARCHAR      0         2  a           b
 `, "3 records")
 	w.want(w.run("", "describe", "nowhere.csv"), 1, "", "nowhere.csv: no such file")
 }
@@ -61,7 +61,7 @@ func TestDescribeReadsAPipeOnce(t *testing.T) {
 	}
 }
 
-// The files are more than a plan shows, and each has the same values of some columns.
+// The files are more than a plan shows, and too large to count their distinct values exactly.
 func TestDescribeCoversAllFiles(t *testing.T) {
 	needSQL(t)
 	const count, rows = 120, 500
@@ -71,12 +71,12 @@ func TestDescribeCoversAllFiles(t *testing.T) {
 		text.WriteString("id,user,few\n")
 		for row := range rows {
 			id := file*rows + row
-			fmt.Fprintf(&text, "%d,user%d,%d\n", id, id%7000, row%9)
+			fmt.Fprintf(&text, "%d,user%070d,%d\n", id, id%7000, row%9)
 		}
 		files[fmt.Sprintf("in/%d.csv", file)], size = text.String(), size+text.Len()
 	}
 	got := newWorld(t, files).described("", "in")
-	if got.Files != count || got.Bytes != int64(size) || got.Records != count*rows || *got.Columns[0].Mean != (count*rows-1)/2.0 {
+	if got.DistinctIsExact || got.Files != count || got.Bytes != int64(size) || got.Records != count*rows || *got.Columns[0].Mean != (count*rows-1)/2.0 {
 		t.Errorf("%+v, with the mean %v", got, *got.Columns[0].Mean)
 	}
 	for i, want := range []float64{count * rows, 7000, 9} {

@@ -23,6 +23,9 @@ type Input struct {
 	Notes   []string `json:"notes"`
 	Records int64    `json:"records"`
 	Columns []Column `json:"columns"`
+	// DistinctIsExact is true if the input is small enough to count its distinct values. Otherwise their
+	// number is estimated.
+	DistinctIsExact bool `json:"distinct_is_exact"`
 }
 
 // Dialect is the dialect of CSV files. Each field is named after its flag, such as --csv-skip.
@@ -51,8 +54,8 @@ type Column struct {
 // Summary describes the values of a column. A field is nil if it doesn't apply to these values.
 type Summary struct {
 	Nulls int64 `json:"nulls"`
-	// Distinct estimates the number of different values, without NULL.
-	Distinct int64    `json:"approx_distinct"`
+	// Distinct is the number of different values, without NULL.
+	Distinct int64    `json:"distinct"`
 	Min      *string  `json:"min"`
 	Max      *string  `json:"max"`
 	Mean     *float64 `json:"mean"`
@@ -83,6 +86,7 @@ func New(explained *pb.ExplainJobResponse, bytes int64) *Input {
 	for _, c := range plan.GetResultColumns() {
 		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: timeFormats[c.GetName()]})
 	}
+	in.DistinctIsExact = bytes <= maxExactBytes && len(in.Columns) <= maxExactColumns
 	return in
 }
 

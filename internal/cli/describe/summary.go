@@ -9,8 +9,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// maxSummarized is the most columns that get a summary. Planning time and memory grow with their number.
-const maxSummarized = 500
+const (
+	// maxSummarized is the most columns that get a summary. Planning time and memory grow with their number.
+	maxSummarized = 500
+	// Distinct values are counted exactly up to this size of the input. That takes a hash table for each
+	// column, and the job is not split.
+	maxExactBytes, maxExactColumns = 4 << 20, 50
+)
 
 var (
 	numberType = regexp.MustCompile(`^(U?(TINY|SMALL|BIG|HUGE)INT|U?INTEGER|FLOAT|DOUBLE|DECIMAL\(\d+, ?\d+\))$`)
@@ -20,8 +25,8 @@ var (
 
 func (in *Input) summarized() []Column { return in.Columns[:min(len(in.Columns), maxSummarized)] }
 
-// Query returns the query whose result AddSummary takes. All of its aggregates have partial results of
-// a fixed size, so that the job is split, and needs no more memory for more records.
+// Query returns the query whose result AddSummary takes. Unless the input is small, all of its aggregates
+// have partial results of a fixed size. So the job is split, and needs no more memory for more records.
 func (in *Input) Query() string {
 	columns := in.summarized()
 	sketch := newSketch(len(columns))
@@ -30,8 +35,12 @@ func (in *Input) Query() string {
 		value, hash := fmt.Sprintf("v%d", i), fmt.Sprintf("h%d", i)
 		column := "input." + duckdb.QuoteName(c.Name)
 		inner = append(inner, column+" AS "+value, hashOf(column, c.Type)+" AS "+hash)
-		summaries = append(summaries, fmt.Sprintf("{values: count(%s), bits: %s, %s, %s}",
-			value, sketch.bitsOf(hash), rangeOf(value, c.Type), momentsOf(value, c.Type)))
+		hashes := sketch.bitsOf(hash)
+		if in.DistinctIsExact {
+			hashes = "count(DISTINCT " + hash + ")"
+		}
+		summaries = append(summaries, fmt.Sprintf("{values: count(%s), hashes: %s, %s, %s}",
+			value, hashes, rangeOf(value, c.Type), momentsOf(value, c.Type)))
 	}
 	return fmt.Sprintf("SELECT count(*) AS records, [%s] AS columns FROM (SELECT %s FROM input)", strings.Join(summaries, ", "), strings.Join(inner, ", "))
 }
@@ -75,8 +84,9 @@ func (in *Input) AddSummary(result []byte) error {
 		Records int64
 		Columns []struct {
 			Summary
-			Type         string
-			Values, Bits int64
+			Type   string
+			Values int64
+			Hashes int64 // the number of distinct hashes, or of the bits that they set in the sketch
 		}
 	}
 	if err := json.Unmarshal(result, &row); err != nil {
@@ -91,7 +101,9 @@ func (in *Input) AddSummary(result []byte) error {
 	for i, got := range row.Columns {
 		s := got.Summary
 		s.Nulls = row.Records - got.Values
-		s.Distinct = sketch.estimate(got.Bits)
+		if s.Distinct = got.Hashes; !in.DistinctIsExact {
+			s.Distinct = sketch.estimate(got.Hashes)
+		}
 		if s.Nulls > 0 { // NULL has a hash too
 			s.Distinct--
 		}

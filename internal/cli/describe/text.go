@@ -104,8 +104,12 @@ func writeLabelled(b *strings.Builder, label string, lines ...string) {
 // WriteSummary writes the number of records, and a table with a row for each column. The parameter width
 // is the maximum line length; 0 means no limit.
 func (in *Input) WriteSummary(to io.Writer, width int) error {
+	distinct := "~DISTINCT"
+	if in.DistinctIsExact {
+		distinct = "DISTINCT"
+	}
 	table := &view.Table{Columns: []view.Column{
-		{Title: "COLUMN"}, {Title: "TYPE"}, {Title: "NULLS", Right: true}, {Title: "~DISTINCT", Right: true},
+		{Title: "COLUMN"}, {Title: "TYPE"}, {Title: "NULLS", Right: true}, {Title: distinct, Right: true},
 		{Title: "MIN"}, {Title: "MAX"}, {Title: "MEAN", Right: true, Optional: 1}, {Title: "STDDEV", Right: true, Optional: 2},
 	}}
 	for _, c := range in.summarized() {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -37,6 +38,7 @@ func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 		c := &pb.Widening{
 			Column: Clip(w.GetColumn(), maxWidenedNameBytes), Guessed: Clip(w.GetGuessed(), maxWidenedTypeBytes), Wider: Clip(w.GetWider(), maxWidenedTypeBytes),
 			Value: Clip(w.GetValue(), maxWidenedValueBytes), File: Clip(w.GetFile(), maxWidenedFileBytes), Table: Clip(w.GetTable(), maxWidenedTableBytes),
+			TimeFormat: Clip(w.GetTimeFormat(), maxWidenedValueBytes),
 		}
 		if c.Column == w.GetColumn() && c.Wider == w.GetWider() && c.Wider != "" {
 			clipped = append(clipped, c)
@@ -70,22 +72,61 @@ func RestartNote(list []*pb.Widening) string {
 		if w.GetFile() != "" {
 			in = " in " + w.GetFile()
 		}
+		result := fmt.Sprintf("it is %s, not %s", w.GetWider(), w.GetGuessed())
+		if onlyReorders(w) {
+			result = "its format is " + w.GetTimeFormat()
+		}
 		if i < maxDescribed {
-			reasons = append(reasons, fmt.Sprintf("column %s has %q%s, so it is %s, not %s", name, w.GetValue(), in, w.GetWider(), w.GetGuessed()))
+			reasons = append(reasons, fmt.Sprintf("column %s has %q%s, so %s", name, w.GetValue(), in, result))
 		}
 	}
 	return fmt.Sprintf("%s%s; %s avoids the second run", RestartNotePrefix, strings.Join(reasons, "; "), TypesFlag(list))
 }
 
-// TypesFlag returns the flag that declares the wider types. They are all of one table.
+// onlyReorders reports whether a widening changes the order of day and month, and keeps the type.
+func onlyReorders(w *pb.Widening) bool {
+	return w.GetTimeFormat() != "" && w.GetWider() == w.GetGuessed()
+}
+
+// TypesFlag returns the flags that declare the wider types, and the order of day and month. The
+// widenings are all of one table.
 func TypesFlag(list []*pb.Widening) string {
 	var types []string
-	table := ""
+	table, order := "", ""
 	for _, w := range list {
-		types, table = append(types, SQLName(w.GetColumn())+" "+w.GetWider()), w.GetTable()
+		if table = w.GetTable(); onlyReorders(w) {
+			order = FormatFlag(table, TimeFormatFlag(w.GetTimeFormat()), w.GetTimeFormat())
+		} else {
+			types = append(types, SQLName(w.GetColumn())+" "+w.GetWider())
+		}
 	}
-	if table != "" {
-		return TableOption(table, "types="+strings.Join(types, ", "))
+	if len(types) == 0 {
+		return order
 	}
-	return "--types " + shellQuoted(strings.Join(types, ", "))
+	return strings.TrimSpace(FormatFlag(table, "types", strings.Join(types, ", ")) + " " + order)
+}
+
+// TimeFormatFlag returns the name of the flag that sets a detected format of dates or timestamps.
+func TimeFormatFlag(format string) string {
+	if strings.Contains(format, "%M") {
+		return "csv-timestamp-format"
+	}
+	return "csv-date-format"
+}
+
+// FormatFlag returns a format flag as a user types it: for a table, or for the job's input if table
+// is empty. The values true and false are those of switches.
+func FormatFlag(table, name, value string) string {
+	needsQuotes := func(c rune) bool { return !unicode.IsLetter(c) && !strings.ContainsRune("%/.,:_-", c) }
+	switch {
+	case table != "":
+		return TableOption(table, name+"="+value)
+	case value == "true":
+		return "--" + name
+	case value == "false":
+		return "--" + name + "=false"
+	case strings.ContainsFunc(value, needsQuotes):
+		value = shellQuoted(value)
+	}
+	return "--" + name + " " + value
 }

@@ -70,6 +70,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 			c.Source, c.Key, c.TimeFormat = reader.Field, keyOf(found), found.GetTimeFormat()
 			c.Guessed, c.Closed = found.GetGuessed() && found.GetType() == c.Type, slices.Contains(r.Members, c.Name)
 			c.Empty = c.Guessed && found.GetEmpty() && c.Type == "VARCHAR"
+			c.Versions, c.OrderGuessed = found.GetVersions(), found.GetOrderGuessed()
 			if found.GetWhole() || dialect.Format == reader.Lines {
 				c.Source = reader.Record
 			}
@@ -212,13 +213,19 @@ func firstByte(s string) byte {
 }
 
 // Reason describes why the reader found a record bad, and names the flag that helps.
-func Reason(err error) string {
+func Reason(err error, f pb.Format) string {
 	misfits, _ := errors.AsType[reader.Misfits](err)
 	count, _ := errors.AsType[reader.FieldCount](err)
-	hint := ""
+	hint, flags := "", ""
+	if misfits != nil && f == pb.Format_FORMAT_CSV {
+		flags, _ = CSVAdvice("", misfits[0].Value)
+	}
 	switch {
 	case errors.Is(err, reader.ErrEncoding), misfits != nil && !utf8.ValidString(misfits[0].Value):
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
+	case misfits != nil && misfits[0].Format != "":
+		hint = "the order of day and month was guessed from the first records; to change it, use " +
+			api.FormatFlag("", api.TimeFormatFlag(misfits[0].Format), misfits[0].Format)
 	case misfits != nil && misfits[0].Column.Empty:
 		name := api.SQLName(misfits[0].Column.Name)
 		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'", name, misfits[0].Wider)
@@ -231,8 +238,18 @@ func Reason(err error) string {
 			wider = "DOUBLE"
 		}
 		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'", api.SQLName(m.Column.Name), wider)
+		if _, err := strconv.ParseFloat(m.Value, 64); err == nil && m.Column.Type == "DOUBLE" {
+			hint += fmt.Sprintf(" or '%s DOUBLE'", api.SQLName(m.Column.Name))
+		}
+		if flags != "" {
+			hint = "to read it, use " + flags + "; " + hint
+		}
+	case flags != "":
+		hint = "to read it, use " + flags
 	case errors.As(err, new(reader.UnknownField)):
 		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
+	case count == reader.FieldCount{Has: 1, Wanted: 2}:
+		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal , or --csv-thousands ,"
 	case count.Has < count.Wanted:
 		hint = "--csv-null-padding reads missing fields as NULL"
 	case errors.Is(err, reader.ErrComment):

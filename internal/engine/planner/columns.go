@@ -40,6 +40,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 		return processor.Fatal("the input has no columns to query: no file holds a record")
 	}
 	err = p.refineGuesses(ctx)
+	p.noteColumns()
 	p.columns = slices.Clone(p.plan.GetColumns())
 	err = cmp.Or(err, p.addFilename())
 	p.addFolders()
@@ -113,18 +114,26 @@ func (p *planner) readJSON(ctx context.Context) error {
 	if err != nil && api.MaxBadOf(p.spec).None() && !p.spec.GetSource().GetIgnoreErrors() {
 		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", p.nameOf(starts[0].fragment), err)
 	}
-	p.plan.Columns = guessedColumns(columns)
+	p.adopt(columns)
 	for _, c := range p.plan.GetColumns() { // Only streams need Empty: see checksMembers for other jobs.
 		c.Empty = c.GetEmpty() && p.spec.GetFollow() != nil
 	}
 	return nil
 }
 
+// adopt makes detected columns those of the plan.
+func (p *planner) adopt(columns []reader.Column) {
+	p.plan.Columns, p.detected = guessedColumns(columns), map[*pb.Column]*reader.Column{}
+	for i, c := range p.plan.Columns {
+		p.detected[c] = &columns[i]
+	}
+}
+
 // guessedColumns converts the columns that the reader has detected.
 func guessedColumns(columns []reader.Column) []*pb.Column {
 	list := make([]*pb.Column, len(columns))
 	for i, c := range columns {
-		list[i] = &pb.Column{Name: c.Name, Type: c.Type, Guessed: true, Empty: c.Empty, Whole: c.Source == reader.Record}
+		list[i] = &pb.Column{Name: c.Name, Type: c.Type, Guessed: true, Empty: c.Empty, Whole: c.Source == reader.Record, Versions: c.Versions, OrderGuessed: c.OrderGuessed}
 		if c.Source == reader.Field && c.Key != c.Name {
 			list[i].Member = &c.Key
 		}
@@ -143,7 +152,7 @@ func (p *planner) retype(ctx context.Context) error {
 			i := slices.IndexFunc(p.before.GetColumns(), func(had *pb.Column) bool { return had.GetName() == c.GetName() })
 			if i >= 0 && c.GetType() != "" {
 				had := p.before.GetColumns()[i]
-				c.Type, c.TimeFormat = had.GetType(), had.TimeFormat
+				c.Type, c.TimeFormat, c.OrderGuessed = had.GetType(), had.TimeFormat, had.GetOrderGuessed()
 			}
 		}
 	}
@@ -189,13 +198,13 @@ func (p *planner) keepText() error {
 func (p *planner) declare(c *pb.Column, typ string) {
 	isTime := func(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }
 	switch csv := p.spec.GetSource().GetCsv(); {
-	case isTime(c.GetType()) && isTime(typ):
+	case isTime(typ) && (isTime(c.GetType()) || c.TimeFormat != nil):
 	case typ == "DATE" && csv.GetDateFormat() != "":
 		c.TimeFormat = csv.DateFormat
 	case typ != "DATE" && isTime(typ) && csv.GetTimestampFormat() != "":
 		c.TimeFormat = csv.TimestampFormat
 	default:
-		c.TimeFormat = nil
+		c.TimeFormat, c.OrderGuessed = nil, false
 	}
 	c.Type, c.Guessed = typ, false
 }

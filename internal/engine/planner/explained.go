@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
-	"sync"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -22,26 +21,46 @@ import (
 // missing, or why it is text.
 func (b *builder) explainRefusal(ctx context.Context, query string, err error) error {
 	refused, ok := errors.AsType[*derive.Refusal](err)
-	if f := b.plan.GetFormat(); !ok || !b.flow.source || f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_JSON {
-		return err
-	}
-	starts, failed := b.starts(ctx)
-	if failed != nil || len(starts) == 0 {
+	if !ok {
 		return err
 	}
 	reason := ""
 	switch message := refused.Message; {
-	case strings.Contains(message, "Referenced column") && b.plan.GetFormat() == pb.Format_FORMAT_CSV:
-		reason = b.explainHeader(starts[0])
-	case strings.Contains(message, "Referenced column") && !b.seen:
-		reason = "If only later records have this field, declare it, as in --types 'NAME VARCHAR'."
+	case strings.Contains(message, "Referenced column") && b.flow.source:
+		reason = b.explainMissing(ctx)
 	case strings.Contains(message, "VARCHAR") || strings.Contains(message, "JSON"):
-		reason = b.explainText(query, starts)
+		reason = b.explainText(ctx, query)
+		for _, t := range b.tables {
+			if files := b.described[t]; files != nil && reason == "" {
+				reason = files.explainTableText(ctx, t, query)
+			}
+		}
 	}
 	if reason == "" {
 		return err
 	}
 	return processor.Fatal("%s\n\n%s", strings.TrimSpace(refused.Message), reason)
+}
+
+// textSample reads the sample of CSV or JSON again. It returns nil for other formats, and after a failure.
+func (p *planner) textSample(ctx context.Context) []fileStart {
+	if f := p.plan.GetFormat(); f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_JSON {
+		return nil
+	}
+	starts, _ := p.starts(ctx)
+	return starts
+}
+
+// explainMissing names the option that may be wrong if a column is missing; "" if none is suspect.
+func (p *planner) explainMissing(ctx context.Context) string {
+	switch starts := p.textSample(ctx); {
+	case len(starts) == 0:
+	case p.plan.GetFormat() == pb.Format_FORMAT_CSV:
+		return p.explainHeader(starts[0])
+	case !p.seen:
+		return "If only later records have this field, declare it, as in --types 'NAME VARCHAR'."
+	}
+	return ""
 }
 
 // explainHeader names the option that may be wrong if a CSV column is missing; "" if none is suspect.
@@ -61,43 +80,67 @@ func (p *planner) explainHeader(s fileStart) string {
 	return ""
 }
 
-// explainText names a value that makes text of a column which the query names, and which has
-// mostly numbers or times; "" if there is none.
-func (p *planner) explainText(query string, starts []fileStart) string {
+// explainTableText is explainText for the planner of a table, whose uploads are closed by now.
+func (p *planner) explainTableText(ctx context.Context, t *pb.Table, query string) string {
+	p.source.Uploads = p.deps.Uploads.Table(t)
+	defer p.source.Uploads.Close()
+	return p.explainText(ctx, query)
+}
+
+// explainText says why a column is text, if the query names it and it has mostly numbers or times.
+// It returns "" if there is no such column.
+func (p *planner) explainText(ctx context.Context, query string) string {
+	starts := p.textSample(ctx)
 	for _, c := range p.plan.GetColumns() {
-		named, err := regexp.Compile(`(?i)(^|\W)` + regexp.QuoteMeta(c.GetName()) + `(\W|$)`)
-		if err != nil || c.GetType() != "VARCHAR" && c.GetType() != "JSON" || !c.GetGuessed() || !named.MatchString(query) {
+		named, err := regexp.Compile(`(?i)(^|\W)(columns\s*\(|` + regexp.QuoteMeta(c.GetName()) + `(\W|$))`)
+		isText := c.GetGuessed() && (c.GetType() == "VARCHAR" || c.GetType() == "JSON")
+		if err != nil || len(starts) == 0 || !isText || !named.MatchString(query) {
 			continue
 		}
-		for _, kind := range [][2]string{{"DOUBLE", "number"}, {"TIMESTAMP", "time"}} {
-			name := api.SQLName(c.GetName())
-			switch values, bad := p.decode(starts, &pb.Column{Name: c.GetName(), Type: kind[0]}); {
-			case kind[1] == "number" && decimalComma().MatchString(bad.value) && p.plan.GetFormat() == pb.Format_FORMAT_CSV:
-				return fmt.Sprintf("The column %q is text, because of the comma in %q: use --csv-decimal , or --csv-thousands , as needed.", c.GetName(), bad.value)
-			case values+bad.misfits == 0 && !p.seen:
-				return fmt.Sprintf("The column %q is text, because it is empty in the first records. Give its type, as in --types '%s DOUBLE'.", c.GetName(), name)
-			case values == 0 || values < bad.misfits:
-			case bad.misfits > 0:
-				return fmt.Sprintf("The column %q is text, because %q in %s, is no %s: TRY_CAST(%s AS %s) makes NULL of such values.",
-					c.GetName(), format.Excerpt([]byte(bad.value), shownBytes), bad.place, kind[1], name, kind[0])
-			case kind[1] == "number" && p.plan.GetFormat() == pb.Format_FORMAT_CSV:
-				return fmt.Sprintf("The column %q is text, to keep leading zeros, plus signs or very long numbers. To calculate with it, use --types '%s %s'.", c.GetName(), name, kind[0])
-			}
+		if reason := cmp.Or(p.whyNot(c, starts, "DOUBLE", "number"), p.whyNot(c, starts, "TIMESTAMP", "time")); reason != "" {
+			return fmt.Sprintf("The column %q is text, %s", c.GetName(), reason) // a full stop could be taken for a flag's value
 		}
 	}
 	return ""
 }
 
-var decimalComma = sync.OnceValue(func() *regexp.Regexp { // compiling it would delay each start by a millisecond
-	return regexp.MustCompile(`^-?[\d.]{1,30}(,\d{1,30}){1,9}(\.\d{1,30})?$`)
-})
+// whyNot says why a column of text doesn't have a type; "" if few of its values would fit that.
+func (p *planner) whyNot(c *pb.Column, starts []fileStart, typ, noun string) string {
+	values, bad := p.decode(starts, &pb.Column{Name: c.GetName(), Type: typ})
+	isCSV, flags, explained := p.plan.GetFormat() == pb.Format_FORMAT_CSV, "", 0
+	if isCSV {
+		flags, explained = format.CSVAdvice(p.flagTable(), bad.misfits...)
+	}
+	switch others := len(bad.misfits) - explained; {
+	case values+len(bad.misfits) == 0 && !p.seen:
+		return "because it is empty in the first records. Give its type, as in " + p.typeFlag(c, typ)
+	case values+explained == 0 || values+explained < others:
+		return ""
+	case len(bad.misfits) > 0:
+		because := fmt.Sprintf("because %q in %s, is no %s: ", format.Excerpt([]byte(bad.misfits[0]), shownBytes), bad.place, noun)
+		cast := fmt.Sprintf("TRY_CAST(%s AS %s) makes NULL of such values", api.SQLName(c.GetName()), typ)
+		if others == 0 {
+			return because + "use " + flags
+		} else if explained > 0 {
+			return because + cast + "; for some of them, use " + flags
+		} else if isCSV && len(bad.misfits[0]) <= shownBytes {
+			return because + cast + ", and so does " + p.flag("csv-null", bad.misfits[0])
+		}
+		return because + cast
+	}
+	if found := p.detected[c]; found != nil && found.Doubt.Has != "" {
+		return "because it has " + found.Doubt.Has + ". To calculate with it, use " + p.typeFlag(c, found.Doubt.Other)
+	} else if isCSV || c.GetType() == "JSON" {
+		return "because " + typ + " would change how some of its values are written. To calculate with it, use " + p.typeFlag(c, typ)
+	}
+	return ""
+}
 
 // flaws describes the bad records of the sample.
 type flaws struct {
-	misfits int    // values that don't fit their column
-	value   string // the first of them
-	place   string // of that value; without one, of the first bad record
-	reason  error  // of the first bad record
+	misfits []string // values that don't fit their column
+	place   string   // of the first of them; without one, of the first bad record
+	reason  error    // of the first bad record
 }
 
 // decode reads a column from the starts of files. It returns the number of its values, without
@@ -120,12 +163,12 @@ func (p *planner) decode(starts []fileStart, column *pb.Column) (values int, bad
 			values += batch.Column(0).Len() - batch.Column(0).NullN()
 			for _, record := range batch.Bad {
 				misfits, isMisfit := errors.AsType[reader.Misfits](record.Err)
-				if bad.misfits == 0 && (isMisfit || bad.reason == nil) {
+				if bad.misfits == nil && (isMisfit || bad.reason == nil) {
 					line := 1 + bytes.Count(s.Text[:record.Offset], []byte{dialect.Newline()})
 					bad.place, bad.reason = fmt.Sprintf("%s, line %d", p.nameOf(s.fragment), line), record.Err
 				}
 				if isMisfit {
-					bad.misfits, bad.value = bad.misfits+1, cmp.Or(bad.value, misfits[0].Value)
+					bad.misfits = append(bad.misfits, misfits[0].Value)
 				}
 			}
 		}

@@ -226,7 +226,7 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 }
 
 // plainTypes are the types without fields.
-var plainTypes = []string{"VARCHAR", "BIGINT", "DOUBLE", "BOOLEAN", "DATE", "TIMESTAMP"}
+var plainTypes = []string{"VARCHAR", "BIGINT", "DOUBLE", "BOOLEAN", "DATE", "TIMESTAMP", reader.TimestampTZ}
 
 // addTime adds the timeColumns to the rows.
 func (b *builder) addTime(w *derive.Window) {

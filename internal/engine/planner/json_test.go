@@ -39,8 +39,8 @@ func jsonSamples(keywords [][]string) []string {
 	for _, values := range []string{
 		`1|1.5`, `1e2`, `NaN`, `9223372036854775808`, `1|true`, `1|"x"`, `[1]|{"b":1}`, `true|null`, `"1"`, `"true"`, `[1,"x"]`, `[[1],[]]`,
 		`{}`, `{}|{"b":1}`, `{"b":1}` + strings.Repeat("|null", 30), `{"b":1}` + strings.Repeat("|{}", 30), `[{"b":1},{"c":[2.5]}]`,
-		`"10:00:00"`, `"10:00"`, `"2026-01-02"`, `"2026-01-02"|""`, `"2026-01-02T10:00:00.5Z"`,
-		`"2026-01-02T10:00:00+02:00"`, `"2026-01-02T10:00:00.123456789Z"`, `"2026/01/02"`, `"2026.1.2"`, `"30-04-2024"`, `"30-04-2024 10:06:21"`,
+		`"10:00:00"`, `"10:00"`, `"2026-01-02"`, `"2026-01-02"|""`, `"2026-01-02 10:00:00"`,
+		`"2026-01-02T10:00:00.123456789Z"`, `"2026/01/02"`, `"2026.1.2"`,
 		`"2026-01"`, `"555-1234"`, `"123e4567-e89b-12d3-a456-426614174000"`, `"123e4567e89b12d3a456426614174000"`,
 		`{"a b":1,"Ab":1,"é":1,"_x":1,"1a":2,"a$":1,"x\"y":1,"Select":1}`,
 		"{" + repeated(len(keywords), ",", func(i int) string { return fmt.Sprintf(`%q:%s`, keywords[i][0], []string{"1", "true"}[i%2]) }) + "}",
@@ -52,6 +52,7 @@ func jsonSamples(keywords [][]string) []string {
 	return texts
 }
 
+// Times with a zone, and dates that aren't ISO 8601, differ: see TestDetectJSON in package reader.
 func TestJSONColumnsAreThoseOfDuckDB(t *testing.T) {
 	db, err := duckdb.Open()
 	if err != nil {

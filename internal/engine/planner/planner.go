@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -77,7 +78,7 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 	p := &planner{
 		spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
 		source: source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
-		pins:   pins{temp: deps.TempDir},
+		pins:   pins{temp: deps.TempDir}, described: map[*pb.Table]*planner{},
 	}
 	p.source.Note = func(sentence string) { p.plan.Notes = append(p.plan.Notes, sentence) }
 	if p.spec.GetSink().GetFiles() != nil {
@@ -125,6 +126,8 @@ type planner struct {
 	pins    pins         // the files that queries reads
 	tables  []*pb.Table  // that the job reads; openSQL finds their columns
 
+	described map[*pb.Table]*planner // the planners that have found the columns of tables
+
 	graph *graph // of the job's stages; nil if this planner describes a table
 
 	named     []*pb.Table // the tables that the job's spec names
@@ -132,11 +135,12 @@ type planner struct {
 	defaults  *pb.Source  // the format options that several tables share; nil if there are none
 
 	sniffed   *source.Sniffed
-	columns   []*pb.Column // of the source's files and folders; nil before typeColumns
-	folders   []*pb.Column // that folders are named after
-	sample    int64        // bytes; sampleBytes if 0
-	seen      bool         // the sample is all of the source
-	textFault error        // why only programs can read the source's CSV
+	detected  map[*pb.Column]*reader.Column // what detection has found for columns of CSV or JSON
+	columns   []*pb.Column                  // of the source's files and folders; nil before typeColumns
+	folders   []*pb.Column                  // that folders are named after
+	sample    int64                         // bytes; sampleBytes if 0
+	seen      bool                          // the sample is all of the source
+	textFault error                         // why only programs can read the source's CSV
 }
 
 func (p *planner) close() {

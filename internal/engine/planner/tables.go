@@ -146,8 +146,11 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries,
 		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes, pins: pins{temp: p.deps.TempDir},
 		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads, Note: func(note string) {
-			note, _, _ = strings.Cut(note, " (--") // that flag is the input's
-			p.plan.Notes = append(p.plan.Notes, note+" (the table "+t.GetName()+")")
+			if !strings.HasPrefix(note, api.GuessNotePrefix) { // its flag names the table
+				note, _, _ = strings.Cut(note, " (--") // that flag is the input's
+				note += " (the table " + t.GetName() + ")"
+			}
+			p.plan.Notes = append(p.plan.Notes, note)
 		}},
 	}
 	defer files.source.Uploads.Close()
@@ -164,7 +167,7 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 	if err := files.typeColumns(ctx); err != nil {
 		return files.pins.restorePaths(err)
 	}
-	t.Columns = files.columns
+	t.Columns, p.described[t] = files.columns, files
 	return nil
 }
 

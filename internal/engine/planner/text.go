@@ -89,10 +89,11 @@ func (p *planner) readCSV(ctx context.Context) error {
 	if err := cmp.Or(files.checkQuotes(), files.checkNoHeader(), files.unite(ctx)); err != nil {
 		return err
 	}
-	if p.plan.Columns = guessedColumns(files.table.Columns()); len(p.plan.Columns) == 0 {
+	if p.adopt(files.table.Columns()); len(p.plan.Columns) == 0 {
 		p.emptyTable()
 	}
 	files.noteSkipped()
+	files.noteDialect()
 	return nil
 }
 

@@ -55,7 +55,15 @@ func TestTextFiles(t *testing.T) {
 		{"no header", "", "sum(b)", []string{"a,1\nb,2\n"}, "The first line of 0.csv was read as a record"},
 		{"one column", "", "sum(b)", []string{"a b\n1 2\n"}, "0.csv was read as one column"},
 		{"header below", "", "sum(b)", []string{"k,v\nl,w\na,b,c\n"}, "The header doesn't fit 0.csv, line 3: it has 3 fields"},
-		{"a word", "", "sum(N)", []string{"s,n\nx,1\n", "s,n\n\"two\nlines\",2\n\nx,n/a\n"}, `The column "n" is text, because "n/a" in 1.csv, line 5, is no number: TRY_CAST(n AS DOUBLE)`},
+		{"a word", "", "sum(N)", []string{"s,n\nx,1\n", "s,n\n\"two\nlines\",2\n\nx,n/a\n"}, `The column "n" is text, because "n/a" in 1.csv, line 5, is no number: use --csv-null n/a`},
+		{"another word", "", "sum(n)", []string{"n\n1\nmany\n"}, "TRY_CAST(n AS DOUBLE) makes NULL of such values, and so does --csv-null many"},
+		{"mostly NA", "", "sum(n)", []string{"n\nNA\nNA\n1\n"}, "use --csv-null NA"},
+		{"NA among names", "", "min(k) || sum(n)", []string{"k,n\nNA,\"1,234.5\"\nAT,1\nBE,2\n"}, `"n" is text, because "1,234.5" in 0.csv, line 2, is no number: use --csv-thousands ,`},
+		{"NA and commas", "", "sum(n)", []string{"k;n\nx;NA\ny;3,50\n"}, "use --csv-decimal , and --csv-null NA"},
+		{"either comma", "", "sum(n)", []string{"k;n\nx;1,234\n"}, "use --csv-decimal , or --csv-thousands ,"},
+		{"both separators", "", "sum(COLUMNS(*))", []string{"k;n\n1;1.234.567\n"}, "use --csv-decimal , --csv-thousands ."},
+		{"spaces", "", "avg(n)", []string{"k;n\nx;1 234\n"}, "use --csv-thousands ' '"},
+		{"versions", "", "sum(n)", []string{"n\n1.1\n1.10\n"}, "because it has both 1.1 and 1.10. To calculate with it, use --types 'n DOUBLE'"},
 		{"no time", "", "year(d)", []string{"d\n2026-01-02\nnever\n2026-01-03"}, `because "never" in 0.csv, line 3, is no time`},
 		{"leading zeros", "", "sum(zip)", []string{"zip\n01220\n"}, "To calculate with it, use --types 'zip DOUBLE'"},
 	} {
@@ -152,7 +160,7 @@ func TestFolderTypes(t *testing.T) {
 
 // csvKinds are values for columns. Ours is the type where docs/reference/input.md lists an exception.
 var csvKinds = []struct{ values, ours string }{
-	{"1|-20|0|9223372036854775807", ""}, {"1.5|-2e3|.5|0.25", ""}, {"true|FALSE|t|no", ""}, {"01220|007", ""}, {"+431|+432", ""},
+	{"1|-20|0|9223372036854775807", ""}, {"1.5|-2e3|.5|0.25", ""}, {"true|FALSE", ""}, {"t|no", "VARCHAR"}, {"12e3|45e1", "VARCHAR"}, {"01220|007", ""}, {"+431|+432", ""},
 	{"10:00:00|23:59:59.5|1:02", ""}, {"2026-01-02|1969-12-31|2024-2-29", ""}, {"2026-01-02 10:00:00|2026-01-02T10:00:00.123456789", ""},
 	{"2026-01-02 10:00:00+02|2026-01-02T10:00:00Z|2026-01-02 10:00:00-03:30", ""}, {"2026-07-02 10:00:00 America/New_York", ""},
 	{"31.01.2026|1.2.2026", ""}, {"01/31/2026|12/25/1999", ""}, {"99-01-02|01-02-03", ""},

@@ -38,6 +38,11 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 	for _, c := range guessed {
 		c.Empty = c.GetEmpty() && later && !slices.Contains(p.plan.GetPassedOn(), c.GetName())
 	}
+	for _, c := range p.plan.GetColumns() {
+		if p.seen && p.spec.GetFollow() == nil || c.GetType() != "DOUBLE" { // no value is left to compare
+			c.Versions = ""
+		}
+	}
 	if len(p.widenings) > 0 {
 		p.widen(p.widenings)
 		p.rescan(ctx, guessed)
@@ -54,12 +59,27 @@ func (p *planner) widen(list []*pb.Widening) (changed []*pb.Column) {
 			continue
 		}
 		c := format.Find(p.plan.GetColumns(), w.GetColumn())
+		if w.GetTimeFormat() != "" && c.GetOrderGuessed() {
+			changed = append(changed, p.reorder()...)
+		}
 		if c.GetEmpty() { // it has numbers after all; text in it still makes it VARCHAR
 			c.Type, c.Empty, p.plan.PassedOn = "BIGINT", false, append(p.plan.PassedOn, c.GetName())
 		} else if t := reader.Widen(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
 			continue
 		}
-		c.Type, changed = cmp.Or(reader.Widen(c.GetType(), w.GetWider()), c.GetType()), append(changed, c)
+		if c.Type = cmp.Or(reader.Widen(c.GetType(), w.GetWider()), c.GetType()); !slices.Contains(changed, c) {
+			changed = append(changed, c)
+		}
+	}
+	return changed
+}
+
+// reorder exchanges day and month in all columns whose order was guessed, and returns them.
+func (p *planner) reorder() (changed []*pb.Column) {
+	for _, c := range p.plan.GetColumns() {
+		if c.GetOrderGuessed() {
+			c.TimeFormat, c.OrderGuessed, changed = new(reader.OtherOrder(c.GetTimeFormat())), false, append(changed, c)
+		}
 	}
 	return changed
 }

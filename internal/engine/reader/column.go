@@ -45,6 +45,7 @@ type builder struct {
 	// children are a struct's fields, a list's elements, or the entries of a map: a struct of
 	// key and value.
 	children []*builder
+	versions *versions // nil unless the column has Versions
 
 	rows  int
 	nulls []int32 // the rows that are NULL
@@ -93,7 +94,9 @@ func newBuilder(name, typ string, column *Column, o *Options) *builder {
 	case arrow.IsInteger(t.ID()):
 		b.kind = kindInteger
 	case arrow.IsFloating(t.ID()):
-		b.kind = kindFloat
+		if b.kind = kindFloat; column.Guessed && column.Versions != "" {
+			b.versions = newVersions(column.Versions)
+		}
 	case typ == "HUGEINT":
 		b.kind, b.field.Metadata = kindDecimal, HugeInt
 	case strings.HasPrefix(typ, "DECIMAL(") && t.ID() == arrow.DECIMAL128:
@@ -220,11 +223,11 @@ func (b *builder) appendBoolean(text []byte) bool {
 	return ok
 }
 
-// parseBoolean reads a truth value. Only a declared column accepts 1, 0, y and n.
+// parseBoolean reads a truth value. A guessed column accepts only true and false.
 func parseBoolean(text []byte, guessed bool) (value, ok bool) {
 	words := []string{"false", "true", "f", "t", "no", "yes", "0", "1", "n", "y"}
 	if guessed {
-		words = words[:6]
+		words = words[:2]
 	}
 	for i, word := range words {
 		if sqlname.Equal(word, asString(text)) {

@@ -15,6 +15,12 @@ import (
 // It returns the values that don't fit, by the index of their row.
 func (d *Decoder) convert() (misfits map[int]Misfits) {
 	s := &d.csv
+	refuse := func(row int, m Misfit) {
+		if misfits == nil {
+			misfits = map[int]Misfits{}
+		}
+		misfits[row] = append(misfits[row], m)
+	}
 	for i, b := range d.builders {
 		if b.column.Source != Field {
 			continue
@@ -32,11 +38,13 @@ func (d *Decoder) convert() (misfits map[int]Misfits) {
 			if c.isNull(value) {
 				b.appendNull()
 			} else if !b.appendValue(value) {
-				if misfits == nil {
-					misfits = map[int]Misfits{}
-				}
-				misfits[row] = append(misfits[row], b.misfit(value))
+				refuse(row, b.misfit(value))
 				b.appendNull()
+			}
+		}
+		for row := 0; b.versions != nil && row < len(c.rows); row++ {
+			if value := c.bare(c.raw(row)); b.versions.hasTwin(value) && !c.isNull(value) {
+				refuse(row, Misfit{Column: b.column, Type: b.typ, Value: string(value), Wider: "VARCHAR"})
 			}
 		}
 	}

@@ -45,6 +45,15 @@ type Column struct {
 	Empty bool
 	// Closed makes a record bad if a JSON object in this column has a field that its STRUCT lacks.
 	Closed bool
+	// Versions are the decimals of the sample, with spaces between them, if they may be version numbers.
+	// The same number in another text, as 1.10 beside 1.1, doesn't fit the guessed type.
+	Versions string
+	// OrderGuessed means that nothing shows whether TimeFormat has the right order of day and month.
+	OrderGuessed bool
+
+	// Doubt and Date are results of detection, for notes. Date is a value in a guessed TimeFormat.
+	Doubt Doubt
+	Date  string
 }
 
 // Options configure a Decoder.
@@ -58,8 +67,8 @@ type Options struct {
 	Closed bool
 	// AnyValues means that JSON records are values of any kind, even if no Record column is wanted.
 	AnyValues bool
-	// Zone is the time zone of timestamps without an offset in a TIMESTAMP WITH TIME ZONE
-	// column; UTC if nil.
+	// Zone is the time zone of timestamps without an offset; UTC if nil. It matters where a declared
+	// type has a zone and a value has none, or the reverse.
 	Zone *time.Location
 	// Fallback, if set, gets each JSON value that doesn't fit its type, and may return another text
 	// for it. It also parses BLOB and INTERVAL, for which it returns the value's bytes in Arrow.
@@ -93,8 +102,11 @@ type Misfit struct {
 	Type  string
 	Value string
 	// Wider is a type that holds the column's values and this one without loss. It is VARCHAR for a
-	// number with leading zeros, and empty in other cases where only text would do.
+	// value that the type would change, such as 007, and empty in other cases where only text would do.
 	Wider string
+	// Format is the TimeFormat that the value has, if it shows that the guessed order of day and
+	// month is wrong.
+	Format string
 }
 
 // Misfits are the values of one record that don't fit; at least one.
@@ -110,7 +122,7 @@ func (m Misfits) Error() string {
 
 // misfit describes a value that appendValue has refused.
 func (b *builder) misfit(value []byte) Misfit {
-	return Misfit{Column: b.column, Type: b.typ, Value: string(value), Wider: b.wider(value)}
+	return Misfit{Column: b.column, Type: b.typ, Value: string(value), Wider: b.wider(value), Format: b.otherFormat(value)}
 }
 
 // Batch is a record batch with the places of its rows, and the bad records among them.

@@ -58,18 +58,18 @@ func DetectCSV(samples []Sample, given Given) *Table {
 		leader = max(firstWith(1), 0)
 	}
 	d.samples[0], d.samples[leader] = samples[leader], samples[0]
-	var best *trial
+	var trials []*trial
 	for _, delimiter := range d.delimiters() {
-		if t := d.tryQuotes(delimiter); best == nil || d.compare(t, best) > 0 {
-			best = t
-		}
+		trials = append(trials, d.tryQuotes(delimiter))
 	}
+	best := slices.MaxFunc(trials, d.compare)
+	other := d.otherDelimiter(best, trials)
 	if d.needsCloserLook(best) {
 		d.window = math.MaxInt
 		best = d.tryQuotes(best.Delimiter)
 	}
 	t := d.table(best)
-	t.Leader = leader
+	t.Leader, t.OtherDelimiter = leader, other
 	return t
 }
 
@@ -262,7 +262,8 @@ func (d *detector) needsCloserLook(t *trial) bool {
 func (d *detector) table(best *trial) *Table {
 	leader := best.layouts[0]
 	t := &Table{Dialect: best.Dialect, Quoted: best.quoted > 0, leader: leader, width: leader.width, places: map[string]int{}}
-	t.Header, _ = leader.header(leader.body())
+	is, evident := leader.header(leader.body())
+	t.Header, t.HeaderInDoubt = is, !(is && best.sameFirstRecords()) && leader.doubtsHeader(is, evident)
 	t.Skip += leader.skip()
 	if !t.Header && d.NullPadding {
 		for _, l := range best.layouts {

@@ -139,13 +139,13 @@ func (l *layout) lookOf(text string) look {
 	value := bytes.TrimSpace([]byte(text))
 	plain, _ := l.plainNumber(nil, value)
 	_, number := parseNumeral(plain)
-	_, truth := parseBoolean(value, true)
+	_, truth := parseBoolean(value, false)
 	switch {
 	case number || isSpecialFloat(value):
 		return looksNumber
-	case truth && len(value) == 1:
+	case truth && bytes.ContainsAny(value, "tfTF") && len(value) == 1:
 		return looksLetter
-	case truth:
+	case truth && len(value) > 1:
 		return looksTruth
 	case bytes.ContainsAny(value, "0123456789") && l.rules().timeTypes(value, l.rules().all()) != 0:
 		return looksTime
@@ -154,7 +154,7 @@ func (l *layout) lookOf(text string) look {
 }
 
 // The formats that are tried in CSV.
-var csvDates, csvTimestamps = usualFormats("DATE", "-/. "), usualFormats("TIMESTAMP", "-/. ")
+var csvDates, csvTimestamps = usualFormats("DATE"), usualFormats("TIMESTAMP")
 
 // rules returns the rules for the types of columns.
 func (l *layout) rules() *guessRules {

@@ -22,6 +22,10 @@ type Table struct {
 	Leader int
 	// Quoted means that the samples have fields in quotes.
 	Quoted bool
+	// HeaderInDoubt means that the samples leave open whether the first line is a header.
+	HeaderInDoubt bool
+	// OtherDelimiter fits the samples about as well as Delimiter. It is empty if none does.
+	OtherDelimiter string
 
 	leader  *layout
 	typed   map[int][]string // the leader's first values in its columns that aren't text
@@ -106,6 +110,9 @@ func (g *guess) addCells(c *cells) {
 		value := c.value(row)
 		if plain && g.seen && g.ruledOut|asNumber == ^typeSet(0) { // the usual case, without the calls of add
 			if digits, places, ok := shortNumber(unsigned(value)); ok && digits <= 1<<53 && (places == 0 || g.fraction) {
+				if places > 0 && !g.decimals.done() {
+					g.decimals.add(value, digits, places)
+				}
 				continue
 			}
 		}
@@ -115,12 +122,20 @@ func (g *guess) addCells(c *cells) {
 	}
 }
 
+// mostVersionBytes limits the Versions of all columns together, which are part of a job's plan.
+const mostVersionBytes = 32 << 10
+
 // Columns returns the columns of all files that were added, in the order of their first appearance.
 func (t *Table) Columns() []Column {
-	columns := make([]Column, len(t.names))
+	columns, order, room := make([]Column, len(t.names)), t.leader.rules().orderIn(t.guesses), mostVersionBytes
 	for i, name := range t.names {
-		columns[i] = Column{Name: name, Key: name, Guessed: true, Empty: !t.guesses[i].seen}
-		columns[i].Type, columns[i].TimeFormat = t.guesses[i].result()
+		g, c := &t.guesses[i], &columns[i]
+		*c = Column{Name: name, Key: name, Guessed: true, Empty: !g.seen, Doubt: g.doubt()}
+		c.Type, c.TimeFormat = g.result()
+		order.apply(g, c)
+		if list := strings.Join(g.decimals.texts, " "); c.Type == "DOUBLE" && g.decimals.mayBeVersions() && len(list) <= room {
+			c.Versions, room = list, room-len(list)
+		}
 	}
 	return columns
 }

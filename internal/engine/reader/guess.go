@@ -21,17 +21,19 @@ const (
 	asBigint
 	asHugeint
 	asDouble
+	asLongNumber // text, because no type holds all digits
 	asTime
 	asDate
 	asTimestamp
 	asTimestampTZ
+	asMixedTimes // text, because only some times have a zone
 	asFirstFormat
 
-	asNumber = asBigint | asHugeint | asDouble
-	asMoment = asDate | asTimestamp | asTimestampTZ
+	asNumber = asBigint | asHugeint | asDouble | asLongNumber
+	asMoment = asDate | asTimestamp | asTimestampTZ | asMixedTimes
 )
 
-var plainTypes = [...]string{"BOOLEAN", "BIGINT", "HUGEINT", "DOUBLE", "TIME", "DATE", "TIMESTAMP", TimestampTZ}
+var plainTypes = [...]string{"BOOLEAN", "BIGINT", "HUGEINT", "DOUBLE", "VARCHAR", "TIME", "DATE", "TIMESTAMP", TimestampTZ, "VARCHAR"}
 
 // timeFormat is a type with a strptime format.
 type timeFormat struct{ typ, format string }
@@ -44,16 +46,19 @@ type guessRules struct {
 	dialect Dialect // for the separators in numbers
 }
 
-// timeRules are the rules for JSON's strings.
-var timeRules = guessRules{never: asBoolean | asNumber, formats: slices.Concat(usualFormats("DATE", "-"), usualFormats("TIMESTAMP", "-"))}
+// timeRules are the rules for JSON's strings. Only ISO 8601 leaves no doubt that a string is a time.
+var timeRules = guessRules{never: asBoolean | asNumber}
 
-// usualFormats returns the formats that DuckDB tries for DATE or TIMESTAMP, in its order.
-func usualFormats(typ, separators string) (all []timeFormat) {
+// usualFormats returns the formats that are tried for DATE or TIMESTAMP, the preferred one first.
+func usualFormats(typ string) (all []timeFormat) {
 	formats := []string{"%y-%m-%d", "%d-%m-%y", "%d-%m-%Y", "%m-%d-%y", "%m-%d-%Y"}
 	if typ == "TIMESTAMP" {
-		formats = []string{"%y-%m-%d %H:%M:%S", "%d-%m-%y %H:%M:%S", "%d-%m-%Y %H:%M:%S", "%m-%d-%y %I:%M:%S %p", "%m-%d-%Y %I:%M:%S %p"}
+		for i := range formats {
+			formats[i] += " %H:%M:%S"
+		}
+		formats = append(formats, "%m-%d-%y %I:%M:%S %p", "%m-%d-%Y %I:%M:%S %p", "%d-%m-%y %I:%M:%S %p", "%d-%m-%Y %I:%M:%S %p")
 	}
-	for _, separator := range separators {
+	for _, separator := range "-/. " {
 		for _, format := range formats {
 			if separator == '-' || !strings.HasPrefix(format, "%y") { // 31/12/24 is not in 2031
 				all = append(all, timeFormat{typ, strings.ReplaceAll(format, "-", string(separator))})
@@ -67,31 +72,65 @@ func usualFormats(typ, separators string) (all []timeFormat) {
 type guess struct {
 	rules    *guessRules // may be nil until a value is added
 	ruledOut typeSet
-	seen     bool // a value was added
+	seen     bool // a value was added, other than one that mayBeName
 	fraction bool // a number was not written as an integer
+	nanos    bool // a time has digits beyond microseconds
+	decimals decimals
+	name     string // the first number that mayBeName
+	date     string // a value in one of the rules' formats; if possible, one whose order matters
 }
 
 // add takes a value into account. It must not be NULL.
 func (g *guess) add(value []byte) {
-	if g.seen = true; g.isText() {
+	if g.isText() {
+		g.seen = true
 		return
 	}
 	left := g.rules.all() &^ g.ruledOut
 	var fits typeSet
 	if value = bytes.TrimSpace(value); left&asNumber != 0 {
-		var fraction bool
-		fits, fraction = g.rules.dialect.numberTypes(value)
-		g.fraction = g.fraction || fraction
+		fits = g.addNumber(value)
 	}
-	if left&asBoolean != 0 {
+	if g.seen = g.seen || fits == 0; left&asBoolean != 0 {
 		if _, ok := parseBoolean(value, true); ok {
 			fits |= asBoolean
 		}
 	}
 	if left >= asTime {
 		fits |= g.rules.timeTypes(value, left)
+		g.nanos = g.nanos || fits&asMoment != 0 && hasNanoseconds(value)
+	}
+	if fits >= asFirstFormat && (g.date == "" || hidesOrder([]byte(g.date))) {
+		g.date = string(value)
 	}
 	g.ruledOut |= ^(fits & left)
+}
+
+// addNumber returns the types that a value suggests as a number, and notes how it is written.
+func (g *guess) addNumber(value []byte) typeSet {
+	d := &g.rules.dialect
+	types, fraction := d.numberTypes(value)
+	switch {
+	case types == 0:
+	case d.Format == JSON || d.DecimalMark|d.Thousands != 0: // the text or the job says that it has numbers
+		g.seen, g.fraction = true, g.fraction || fraction
+	case !fraction:
+		g.seen = true
+	case mayBeName(value):
+		g.name = cmp.Or(g.name, string(value))
+	default:
+		if g.seen, g.fraction = true, true; !g.decimals.done() {
+			digits, places, _ := shortNumber(unsigned(value))
+			g.decimals.add(value, digits, places)
+		}
+	}
+	return types
+}
+
+// hasNanoseconds reports whether a time has digits beyond microseconds.
+func hasNanoseconds(text []byte) bool {
+	digits, _ := cutDigits(text[bytes.LastIndexByte(text, '.')+1:])
+	return len(bytes.TrimRight(digits, "0")) > 6
 }
 
 // isText reports whether the result is VARCHAR, whatever values follow.
@@ -99,49 +138,107 @@ func (g *guess) isText() bool { return g.ruledOut == math.MaxUint64 }
 
 func (r *guessRules) all() typeSet { return (asFirstFormat<<len(r.formats) - 1) &^ r.never }
 
-// merge adds the values of another guess with the same rules.
+// merge adds the values of another guess with the same rules. It is for JSON, which has no versions.
 func (g *guess) merge(other guess) {
-	g.rules = cmp.Or(g.rules, other.rules)
+	g.rules, g.name = cmp.Or(g.rules, other.rules), cmp.Or(g.name, other.name)
 	g.ruledOut, g.seen, g.fraction = g.ruledOut|other.ruledOut, g.seen || other.seen, g.fraction || other.fraction
+}
+
+// left returns the types that all values fit. Without values there are none.
+func (g *guess) left() typeSet {
+	left := ^g.ruledOut
+	if !g.fraction && g.name == "" { // integers that are too long for HUGEINT stay exact as text
+		left &^= asDouble | asLongNumber
+	}
+	switch {
+	case !g.seen || left == 0:
+		return 0
+	case left&g.rules.first != 0:
+		return left & g.rules.first
+	}
+	return left
+}
+
+// typeAt returns the type and the TimeFormat that a bit of a typeSet stands for.
+func (r *guessRules) typeAt(bit int) (typ, format string) {
+	if bit < len(plainTypes) {
+		return plainTypes[bit], ""
+	}
+	f := r.formats[bit-len(plainTypes)]
+	return f.typ, f.format
 }
 
 // result returns the type and its TimeFormat. Without values the type is VARCHAR.
 func (g *guess) result() (typ, format string) {
-	left := ^g.ruledOut
-	if !g.fraction { // integers that are too long for HUGEINT stay exact as text
-		left &^= asDouble
-	}
-	if !g.seen || left == 0 {
+	left := g.left()
+	if left == 0 || left&-left == asDouble && g.decimals.mayBeVersions() && g.decimals.twins() != nil {
 		return "VARCHAR", ""
 	}
-	if left&g.rules.first != 0 {
-		left &= g.rules.first
-	}
-	i := bits.TrailingZeros64(uint64(left))
-	if i < len(plainTypes) {
-		return plainTypes[i], ""
-	}
-	f := g.rules.formats[i-len(plainTypes)]
-	return f.typ, f.format
+	return g.rules.typeAt(bits.TrailingZeros64(uint64(left)))
 }
 
-// numberTypes returns the types that a value suggests as a number. A leading zero or a plus sign,
-// as in postal codes and phone numbers, suggests none.
+// Doubt is a reason why a column may need another type than the guessed one.
+type Doubt struct {
+	// Has completes the sentence "The column has …". It is empty if there is no doubt.
+	Has string
+	// Other is the other type.
+	Other string
+}
+
+// doubt returns the doubt about the result.
+func (g *guess) doubt() Doubt {
+	switch left := g.left(); left & -left {
+	case asLongNumber:
+		return Doubt{"more digits than a DOUBLE holds", "DOUBLE"}
+	case asMixedTimes:
+		return Doubt{"times with and without a zone", "TIMESTAMPTZ"}
+	case asTimestamp:
+		if g.nanos {
+			return Doubt{"nanoseconds", "TIMESTAMP_NS"}
+		}
+	case asTimestampTZ:
+		if g.nanos {
+			return Doubt{"nanoseconds", "VARCHAR"}
+		}
+	case asDouble:
+		return g.doubtAboutDouble()
+	}
+	return Doubt{}
+}
+
+func (g *guess) doubtAboutDouble() Doubt {
+	both := func(pair []string) string { return "both " + strings.Join(pair, " and ") }
+	switch twins := g.decimals.twins(); {
+	case twins != nil && g.decimals.mayBeVersions():
+		return Doubt{both(twins), "DOUBLE"}
+	case twins != nil:
+		return Doubt{both(twins), "VARCHAR"}
+	case g.decimals.mayBeVersions() && g.decimals.tenth() != nil:
+		return Doubt{both(g.decimals.tenth()), "VARCHAR"}
+	case !g.fraction && !isSpecialFloat([]byte(g.name)):
+		return Doubt{g.name + " among integers", "VARCHAR"}
+	}
+	return Doubt{}
+}
+
+// numberTypes returns the types that a value suggests as a number. A code suggests none.
 func (d *Dialect) numberTypes(value []byte) (types typeSet, fraction bool) {
 	if d.Format == CSV && d.DecimalMark|d.Thousands != 0 {
 		value, _ = d.plainNumber(nil, value)
 	}
 	if digits, places, ok := shortNumber(unsigned(value)); ok && places == 0 && digits <= 1<<53 {
 		return asNumber, false
-	} else if ok && places > 0 {
-		return asDouble, true
+	} else if ok && digits <= 1<<53 {
+		return asDouble | asLongNumber, true
 	}
 	n, ok := parseNumeral(value)
-	if !ok && !isSpecialFloat(value) || ok && n.isCode() || value[0] == '+' {
+	if !ok && !isSpecialFloat(value) || ok && n.isCode(d.Format) || value[0] == '+' {
 		return 0, false
 	}
-	if _, err := strconv.ParseFloat(asString(value), 64); err == nil && !n.isRoundedInteger() {
-		types = asDouble
+	if double, err := strconv.ParseFloat(asString(value), 64); err == nil && n.isRounded(double) {
+		types = asLongNumber
+	} else if err == nil {
+		types = asDouble | asLongNumber
 	}
 	if !ok || !n.integer {
 		return types, true
@@ -165,6 +262,9 @@ func unsigned(number []byte) []byte {
 // timeTypes returns the types that a value suggests as a date or time. It may omit types that
 // are not wanted.
 func (r *guessRules) timeTypes(value []byte, wanted typeSet) (types typeSet) {
+	if r.first == 0 && isVersion(value) {
+		return 0
+	}
 	if wanted&asTime != 0 {
 		if _, ok := parseTimeOfDay(value, ""); ok {
 			types = asTime
@@ -183,22 +283,37 @@ func (r *guessRules) timeTypes(value []byte, wanted typeSet) (types typeSet) {
 	return types
 }
 
-// momentTypes returns the types that a value suggests in ISO 8601.
+// isVersion reports whether a value is three numbers that are a date only with a stretch: 1.2.10 or
+// 2026.1.5, but not 1.2.2026 or 01.02.10.
+func isVersion(value []byte) bool {
+	first, rest := cutDigits(value)
+	if len(rest) == 0 || rest[0] != '.' {
+		return false
+	}
+	second, rest := cutDigits(rest[1:])
+	third, rest := cutDigits(bytes.TrimPrefix(rest, []byte(".")))
+	return len(rest) == 0 && len(third) < 4 && min(len(first), len(second), len(third)) < 2
+}
+
+// momentTypes returns the types that a value suggests in ISO 8601. No type holds both times with a
+// zone and times without one: it would have to assume a zone.
 func momentTypes(value []byte) typeSet {
 	if len(value) == 10 {
 		if _, ok := usualDate(value); ok {
-			return asMoment
+			return asMoment &^ asTimestampTZ
 		}
 	}
 	switch m, ok := parseMoment(value, ""); {
 	case !ok:
 		return 0
+	case m.infinite != 0:
+		return asMoment
 	case m.zoned:
-		return asTimestampTZ
+		return asTimestampTZ | asMixedTimes
 	case m.clock:
-		return asTimestamp | asTimestampTZ
+		return asTimestamp | asMixedTimes
 	}
-	return asMoment
+	return asMoment &^ asTimestampTZ
 }
 
 // wider returns a Misfit's Wider for a value that the builder has refused.
@@ -219,10 +334,8 @@ func (b *builder) wider(value []byte) string {
 	case kindTime:
 		m, ok := parseMoment(value, b.column.TimeFormat)
 		switch {
-		case ok && m.zoned && b.column.TimeFormat == InUTC && b.typ == "DATE":
-			return "TIMESTAMP"
-		case ok && m.zoned && (b.typ == "DATE" || b.typ == "TIMESTAMP"):
-			return TimestampTZ
+		case ok && b.mixesZones(m):
+			return "VARCHAR"
 		case ok && !m.zoned && (b.typ == "DATE" || b.typ == "TIMESTAMP_S" || b.typ == "TIMESTAMP_MS"):
 			return "TIMESTAMP"
 		}
@@ -235,22 +348,24 @@ func (b *builder) widerNumber(value []byte) string {
 		value, _ = b.options.plainNumber(nil, value)
 	}
 	n, ok := parseNumeral(value)
-	if ok && n.isCode() && b.column.Guessed {
+	if ok && n.isCode(b.options.Format) && b.column.Guessed {
 		if n.plus { // it may be a phone number or just positive
 			return ""
 		}
 		return "VARCHAR"
 	}
-	types, fraction := new(Dialect).numberTypes(bytes.TrimPrefix(value, []byte("+")))
+	types, fraction := (&Dialect{Format: b.options.Format}).numberTypes(bytes.TrimPrefix(value, []byte("+")))
 	switch {
-	case b.kind == kindFloat && b.column.Guessed && ok && n.isRoundedInteger():
+	case types == asLongNumber && fraction && b.options.Format != JSON:
+		return "VARCHAR"
+	case b.kind == kindFloat && b.column.Guessed && ok && n.integer && types&asDouble == 0:
 		return longDecimal
 	case b.kind != kindInteger:
 	case types&asBigint != 0 && b.typ != "UBIGINT":
 		return "BIGINT"
 	case types&asHugeint != 0:
 		return "HUGEINT"
-	case fraction && types != 0 && !b.hasLongIntegers():
+	case fraction && types&asDouble != 0 && !b.hasLongIntegers():
 		return "DOUBLE"
 	case fraction && ok:
 		if digits, exact := n.scaled(18); exact && digits.FitsInPrecision(38) {

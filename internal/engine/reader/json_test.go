@@ -187,17 +187,20 @@ func TestIsDocuments(t *testing.T) {
 // These are the cases in which detection differs from DuckDB's, or has no counterpart there.
 func TestDetectJSON(t *testing.T) {
 	for text, want := range map[string]string{
-		`{"a":null,"b":[],"c":{"d":null}}`:                                  "a VARCHAR, b VARCHAR[], c STRUCT(d VARCHAR)",
-		`{"a":1} {"a":-1}`:                                                  "a BIGINT",
-		`{"a":18446744073709551616,"b":1e400}`:                              "a HUGEINT, b JSON",
-		`{"a":"123E4567-e89b-12d3-a456-426614174000"}`:                      "a VARCHAR",
-		`{"a":{"b":1,"B":2},"c":{"":true}}`:                                 "a MAP(VARCHAR, BIGINT), c MAP(VARCHAR, BOOLEAN)",
-		`{"a":1,"A":2,"":3,"a_1":4,"C2":5,"\u0000":6}`:                      `a BIGINT, A_2 BIGINT of "A", C2_1 BIGINT of "", a_1 BIGINT, C2 BIGINT, C5 BIGINT of "\x00"`,
-		`{"t":"2026-01-06T10:00:00Z"}`:                                      "t TIMESTAMP " + InUTC,
-		`{"t":"2026-01-06 10:00:00.123456789"}`:                             "t VARCHAR",
-		`{"t":{"a":"30-04-2024","b":"2024-04-30"},"u":["30-04-2024"]}`:      "t STRUCT(a VARCHAR, b DATE), u DATE[] %d-%m-%Y",
-		"[1]\n{\"a\":1,\"a\":\"x\",\"\xff\":2}\nx\n{\"a\":\"x\",\"b\":2} }": "a BIGINT",
-		`{"t":"2026-01-02"} {"t":"2026-01-02 10:00:00"}`:                    "t TIMESTAMP",
+		`{"a":null,"b":[],"c":{"d":null}}`:                                    "a VARCHAR, b VARCHAR[], c STRUCT(d VARCHAR)",
+		`{"a":1} {"a":-1}`:                                                    "a BIGINT",
+		`{"a":18446744073709551616,"b":1e400}`:                                "a HUGEINT, b JSON",
+		`{"a":"123E4567-e89b-12d3-a456-426614174000"}`:                        "a VARCHAR",
+		`{"a":{"b":1,"B":2},"c":{"":true}}`:                                   "a MAP(VARCHAR, BIGINT), c MAP(VARCHAR, BOOLEAN)",
+		`{"a":1,"A":2,"":3,"a_1":4,"C2":5,"\u0000":6}`:                        `a BIGINT, A_2 BIGINT of "A", C2_1 BIGINT of "", a_1 BIGINT, C2 BIGINT, C5 BIGINT of "\x00"`,
+		`{"t":"2026-01-06T10:00:00Z"}`:                                        "t " + TimestampTZ,
+		`{"t":{"a":["2026-01-06T10:00:00+02:00"],"b":"2026-01-06 10:00"}}`:    "t STRUCT(a " + TimestampTZ + "[], b TIMESTAMP)",
+		`{"t":"2026-01-06T10:00:00Z"} {"t":"2026-01-06T10:00:00"}`:            "t VARCHAR",
+		`{"a":12e3,"b":NaN,"c":1.10,"d":0.12345678901234567890123} {"c":1.1}`: "a DOUBLE, b DOUBLE, c DOUBLE, d JSON",
+		`{"t":"2026-01-06 10:00:00.123456789"}`:                               "t VARCHAR",
+		`{"t":{"a":"30-04-2024","b":"2024-04-30"},"u":["30-04-2024"]}`:        "t STRUCT(a VARCHAR, b DATE), u VARCHAR[]",
+		"[1]\n{\"a\":1,\"a\":\"x\",\"\xff\":2}\nx\n{\"a\":\"x\",\"b\":2} }":   "a BIGINT",
+		`{"t":"2026-01-02"} {"t":"2026-01-02 10:00:00"}`:                      "t TIMESTAMP",
 		"\nnull":  "json JSON",
 		"{a}\n{]": `json JSON: malformed JSON: expected a key in quotes at byte 1 of the record, found "a"`,
 		`{"a":` + strings.Repeat("[", 999) + strings.Repeat("]", 999) + "}": "a JSON" + strings.Repeat("[]", maxTypeDepth),
@@ -205,7 +208,7 @@ func TestDetectJSON(t *testing.T) {
 		columns, err := DetectJSON(false, []byte(text))
 		var list []string
 		for _, c := range columns {
-			column := strings.TrimSpace(c.Name + " " + c.Type + " " + c.TimeFormat)
+			column := c.Name + " " + c.Type
 			if c.Source == Field && c.Key != c.Name {
 				column += fmt.Sprintf(" of %q", c.Key)
 			}
@@ -221,7 +224,7 @@ func TestDetectJSON(t *testing.T) {
 	}
 }
 
-func TestLaterOffsetsAreConvertedToUTC(t *testing.T) {
+func TestLaterOffsetsKeepTheirInstant(t *testing.T) {
 	const first = `{"ts":"2026-01-06T10:00:00Z"}` + "\n"
 	columns, _ := DetectJSON(false, []byte(first))
 	got := readJSON(t, Options{Columns: columns}, first+`{"ts":"2026-01-06T10:00:00+02:00"}`, 99)

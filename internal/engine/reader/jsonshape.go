@@ -1,6 +1,7 @@
 package reader
 
 import (
+	"cmp"
 	"math"
 	"math/bits"
 	"strings"
@@ -34,7 +35,7 @@ const (
 	maxTypeDepth = 30
 )
 
-var numberRules = guessRules{never: ^asNumber}
+var numberRules = guessRules{never: ^asNumber, dialect: Dialect{Format: JSON}}
 
 // jsonShape describes all values that a sample has at one place, such as one field of its records.
 type jsonShape struct {
@@ -92,12 +93,7 @@ func (s *jsonShape) addString(text []byte) {
 // version 2026.1.5, and times with nanoseconds.
 func mayBeTime(text []byte) bool {
 	digits, rest := cutDigits(text)
-	if len(digits) == 0 || len(rest) == 0 || rest[0] != '-' && rest[0] != ':' {
-		return false
-	}
-	_, fraction, _ := strings.Cut(asString(rest), ".")
-	digits, _ = cutDigits(rest[len(rest)-len(fraction):])
-	return len(strings.TrimRight(asString(digits), "0")) <= 6
+	return len(digits) > 0 && len(rest) > 0 && (rest[0] == '-' || rest[0] == ':') && !hasNanoseconds(text)
 }
 
 // merge adds the values of another shape.
@@ -166,27 +162,20 @@ func (s *jsonShape) similarity(part *jsonShape) float64 {
 // column completes a column with the type for this shape.
 func (s *jsonShape) column(c Column) Column {
 	var t typeNamer
-	if c.Type = t.name(s, 0); t.conflict {
-		t = typeNamer{onlyISO: true}
-		c.Type = t.name(s, 0)
+	if c.Type = t.name(s, 0); t.has != "" {
+		c.Doubt = Doubt{t.has, (&typeNamer{other: true}).name(s, 0)}
 	}
 	if c.Source == Record && s.kinds == 0 {
 		c.Type = "JSON"
 	}
-	c.TimeFormat, c.Guessed, c.Empty = t.format, true, c.Source == Field && s.kinds == 0
-	if t.zoned {
-		c.TimeFormat = InUTC
-	}
+	c.Guessed, c.Empty = true, c.Source == Field && s.kinds == 0
 	return c
 }
 
-// typeNamer names the type of one column. All times in a column share its TimeFormat.
+// typeNamer names the type of one column.
 type typeNamer struct {
-	onlyISO  bool // other times are VARCHAR
-	timed    bool // a time type was named
-	format   string
-	conflict bool // two times have different formats
-	zoned    bool
+	other bool   // a part in doubt gets its other type
+	has   string // of the first Doubt
 }
 
 func (t *typeNamer) name(s *jsonShape, depth int) string {
@@ -196,14 +185,11 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 	case s.kinds == isBoolean:
 		return "BOOLEAN"
 	case s.kinds == isNumber:
-		if typ, _ := s.numbers.result(); typ != "VARCHAR" {
-			return typ
-		}
-		return "JSON" // the numbers are too large for any other type
+		return t.guessed(&s.numbers, "JSON") // as VARCHAR, long numbers would become strings
 	case s.kinds == isString && !s.notUUID:
 		return "UUID"
 	case s.kinds == isString:
-		return t.stringType(s)
+		return t.guessed(&s.times, "VARCHAR")
 	case s.kinds == isArray:
 		return t.name(s.elements(), depth+1) + "[]"
 	case s.kinds == isObject:
@@ -212,15 +198,15 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 	return "VARCHAR" // all values are null, and later ones of any kind can be read as text
 }
 
-func (t *typeNamer) stringType(s *jsonShape) string {
-	typ, format := s.times.result()
-	if typ == "VARCHAR" || format != "" && t.onlyISO {
-		return "VARCHAR"
-	}
-	t.conflict = t.conflict || t.timed && format != t.format
-	t.timed, t.format = true, format
-	if typ == TimestampTZ {
-		typ, t.zoned = "TIMESTAMP", true
+// guessed returns the result of a guess, or the type text if it is VARCHAR.
+func (t *typeNamer) guessed(g *guess, text string) string {
+	typ, _ := g.result()
+	doubt := g.doubt()
+	switch t.has = cmp.Or(t.has, doubt.Has); {
+	case t.other && doubt.Has != "":
+		return doubt.Other
+	case typ == "VARCHAR":
+		return text
 	}
 	return typ
 }

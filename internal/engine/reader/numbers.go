@@ -112,12 +112,12 @@ func (b *builder) appendPlainNumber(text []byte) bool {
 	text = bytes.TrimSpace(text)
 	n, ok := parseNumeral(text)
 	switch {
-	case ok && n.isCode() && b.column.Guessed:
-		return false
-	case b.kind == kindFloat && b.column.Guessed && ok && n.isRoundedInteger():
+	case ok && b.column.Guessed && n.isCode(b.options.Format):
 		return false
 	case b.kind == kindFloat:
-		return (ok || isSpecialFloat(text)) && b.appendFloat(text)
+		return (ok || isSpecialFloat(text)) && b.appendFloat(text, n)
+	case b.kind == kindInteger && b.column.Guessed && n.bareExponent && b.options.Format != JSON: // it may be a code
+		return false
 	}
 	value, exact := n.scaled(b.scale())
 	return ok && exact && b.appendExact(value, n.negative)
@@ -161,10 +161,12 @@ func (b *builder) appendExact(magnitude decimal128.Num, negative bool) bool {
 	return true
 }
 
-func (b *builder) appendFloat(text []byte) bool {
+func (b *builder) appendFloat(text []byte, n numeral) bool {
 	value, err := strconv.ParseFloat(asString(text), 8*b.width)
 	switch {
 	case err != nil: // too large
+		return false
+	case b.column.Guessed && n.isRounded(value):
 		return false
 	case b.width == 4:
 		b.appendBits(uint64(math.Float32bits(float32(value))))
@@ -186,6 +188,7 @@ type numeral struct {
 	whole, fraction []byte
 	exponent        int
 	integer         bool // it has no point and no exponent
+	bareExponent    bool // it is only digits around an e, as a code may be
 }
 
 // parseNumeral reads a decimal number with an optional sign, point and exponent.
@@ -195,6 +198,7 @@ func parseNumeral(text []byte) (n numeral, ok bool) {
 	}
 	n.whole, text = cutDigits(text)
 	n.integer = len(text) == 0
+	n.bareExponent = len(n.whole) > 0 && !n.negative && len(text) > 1 && text[0]|0x20 == 'e' && text[1]-'0' <= 9
 	if len(text) > 0 && text[0] == '.' {
 		n.fraction, text = cutDigits(text[1:])
 	}
@@ -215,10 +219,6 @@ func cutDigits(text []byte) (digits, rest []byte) {
 	}
 	return text[:n], text[n:]
 }
-
-// isCode reports whether the number has zeros or a plus in front, like a postal code or a phone
-// number. A numeric type would lose them.
-func (n numeral) isCode() bool { return n.plus || len(n.whole) > 1 && n.whole[0] == '0' }
 
 // scaled returns the number's magnitude times 10^scale, if that is an integer below 2^127.
 func (n numeral) scaled(scale int) (magnitude decimal128.Num, exact bool) {

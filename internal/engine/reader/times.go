@@ -13,10 +13,6 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// InUTC is the TimeFormat for ISO 8601 in which a guessed TIMESTAMP column accepts offsets too,
-// and converts such values to UTC. A declared column always does that.
-const InUTC = "ISO 8601 in UTC"
-
 const daySeconds = 24 * 60 * 60
 
 // moment is a date, a time of day or a timestamp, as it is written.
@@ -43,21 +39,31 @@ func (b *builder) appendTime(text []byte) bool {
 		return ok && b.appendTicks(m, t.Unit)
 	case *arrow.TimestampType:
 		m, ok := parseMoment(text, b.column.TimeFormat)
-		if t.TimeZone != "" && !m.zoned && b.options.Zone != nil {
-			m.offset = offsetIn(b.options.Zone, m.seconds)
+		if !ok || b.mixesZones(m) {
+			return false
 		}
-		mixes := t.TimeZone == "" && m.zoned && b.column.Guessed && b.column.TimeFormat == ""
-		return ok && !mixes && b.appendTicks(m, t.Unit)
+		if zone := b.options.Zone; zone != nil && t.TimeZone != "" && !m.zoned {
+			m.offset = offsetIn(zone, m.seconds)
+		} else if zone != nil && t.TimeZone == "" && m.zoned { // SQL takes a TIMESTAMP for a time in the job's zone
+			_, offset := time.Unix(m.seconds-int64(m.offset), 0).In(zone).Zone()
+			m.offset -= int32(offset)
+		}
+		return b.appendTicks(m, t.Unit)
 	}
 	m, ok := parseMoment(text, b.column.TimeFormat)
-	if !ok || m.seconds%daySeconds != 0 || m.nanos != 0 || m.offset != 0 || m.zoned && b.column.Guessed {
+	if !ok || m.seconds%daySeconds != 0 || m.nanos != 0 || m.offset != 0 || b.mixesZones(m) {
 		return false
 	}
 	b.appendBits(uint64(m.seconds/daySeconds + int64(m.infinite)*math.MaxInt32))
 	return true
 }
 
-// appendTicks appends a moment in UTC. As in DuckDB, types with microseconds drop finer digits.
+// mixesZones reports whether a moment has a zone and the column's guessed type has none, or the reverse.
+func (b *builder) mixesZones(m moment) bool {
+	return b.column.Guessed && m.infinite == 0 && m.zoned != (b.typ == TimestampTZ)
+}
+
+// appendTicks appends a moment, less its offset. As in DuckDB, types with microseconds drop finer digits.
 // Coarser types refuse them.
 func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 	seconds, nanos := m.seconds-int64(m.offset), int64(m.nanos)
@@ -82,7 +88,7 @@ func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 
 // parseMoment reads a date or a timestamp in a Column's TimeFormat.
 func parseMoment(text []byte, format string) (m moment, ok bool) {
-	if format != "" && format != InUTC {
+	if format != "" {
 		return parseFormatted(text, format)
 	}
 	if len(text) >= 19 && (text[10] == ' ' || text[10] == 'T') {
@@ -136,7 +142,7 @@ func parseISO(text []byte) (m moment, ok bool) {
 
 // parseTimeOfDay reads a time without a date and an offset.
 func parseTimeOfDay(text []byte, format string) (m moment, ok bool) {
-	if format != "" && format != InUTC {
+	if format != "" {
 		m, ok = parseFormatted(text, format)
 		m.seconds -= defaultDay * daySeconds
 		return m, ok && !m.zoned && 0 <= m.seconds && m.seconds < daySeconds

@@ -36,7 +36,8 @@ func TestTimeRules(t *testing.T) {
 		"DATE|| 2026/1/2 |2026-01-02",
 		"DATE||2026-01-02 00:00:00|2026-01-02",
 		"DATE||2026-01-02 00:00:01|wider:TIMESTAMP",
-		"DATE||2026-01-02 00:00:00+02|wider:" + TimestampTZ,
+		"DATE||2026-01-02 00:00:00+02|wider:",
+		"DATE?||2026-01-02 00:00:00Z|wider:VARCHAR",
 		"DATE||2026-01-01x|wider:",
 		"DATE||2026-01/02|wider:",
 		"DATE||26-01-02|wider:",
@@ -54,9 +55,11 @@ func TestTimeRules(t *testing.T) {
 		"TIMESTAMP||2026-01-02 23:59:60|wider:",
 		"TIMESTAMP||2026-01-02 10:00:00.|wider:",
 		"TIMESTAMP||1969-12-31 23:59:59.9999999|1969-12-31 23:59:59.999999",
-		"TIMESTAMP||2026-01-06T10:00:00+02:00|2026-01-06 08:00:00",
-		"TIMESTAMP?||2026-01-06T10:00:00+02:00|wider:" + TimestampTZ,
-		"TIMESTAMP?|" + InUTC + "|2026-01-06T10:00:00+02:00|2026-01-06 08:00:00",
+		"TIMESTAMP||2026-01-06T10:00:00+02:00|2026-01-06 09:00:00",
+		"TIMESTAMP||2026-07-06T10:00:00Z|2026-07-06 12:00:00",
+		"TIMESTAMP?||2026-01-06T10:00:00+02:00|wider:VARCHAR",
+		"TZ?||2026-01-06T10:00:00|wider:VARCHAR",
+		"TZ?||2026-01-06|wider:VARCHAR",
 		"TIMESTAMP_S||2026-01-02 10:00:00.5|wider:TIMESTAMP",
 		"TIMESTAMP_MS||2026-01-02 10:00:00.5|2026-01-02 10:00:00.5",
 		"TIMESTAMP_MS||2026-01-02 10:00:00.0005|wider:TIMESTAMP",
@@ -79,7 +82,7 @@ func TestTimeRules(t *testing.T) {
 		"TIME|%I:%M %p|12:30 am|30m0s",
 		"TIME|%I:%M %p|0:30 am|wider:",
 	} {
-		parts := strings.Split(strings.Replace(row, "TZ|", TimestampTZ+"|", 1), "|")
+		parts := strings.Split(strings.Replace(row, "TZ", TimestampTZ, 1), "|")
 		typ, guessed := strings.CutSuffix(parts[0], "?")
 		if got := readTime(Column{Type: typ, Guessed: guessed, TimeFormat: parts[1]}, vienna, parts[2]); got != parts[3] {
 			t.Errorf("%s: got %s", row, got)
@@ -179,7 +182,7 @@ func TestValuesFitTheirGuess(t *testing.T) {
 			}
 		}
 	}
-	if len(types) != len(plainTypes)+1 {
+	if len(types) != len(plainTypes)-1 { // VARCHAR is there twice
 		t.Errorf("only these types were tried: %v", types)
 	}
 }

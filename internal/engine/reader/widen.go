@@ -1,21 +1,17 @@
 package reader
 
-import (
-	"slices"
-	"strconv"
-)
+import "slices"
 
 // longDecimal holds fractions beside integers that are too long for a DOUBLE.
 const longDecimal = "DECIMAL(38,18)"
 
 // widerTypes lists the types that a guessed type may become, the preferred one first.
 var widerTypes = map[string][]string{
-	"BIGINT":    {"HUGEINT", "DOUBLE", longDecimal},
-	"UBIGINT":   {"HUGEINT", longDecimal},
-	"HUGEINT":   {longDecimal},
-	"DOUBLE":    {longDecimal},
-	"DATE":      {"TIMESTAMP", TimestampTZ},
-	"TIMESTAMP": {TimestampTZ},
+	"BIGINT":  {"HUGEINT", "DOUBLE", longDecimal},
+	"UBIGINT": {"HUGEINT", longDecimal},
+	"HUGEINT": {longDecimal},
+	"DOUBLE":  {longDecimal},
+	"DATE":    {"TIMESTAMP"},
 }
 
 // Widen returns a type for the values of both a and b, or "" if there is none. The result is
@@ -45,14 +41,4 @@ func Widen(a, b string) string {
 		}
 	}
 	return x.String()
-}
-
-// isRoundedInteger reports whether a numeral is an integer that a DOUBLE would change. Programs
-// write large DOUBLEs with all their digits, or with zeros after the significant ones.
-func (n numeral) isRoundedInteger() bool {
-	if !n.integer || len(n.whole) < 16 {
-		return false
-	}
-	value, _ := strconv.ParseFloat(asString(n.whole), 64)
-	return strconv.FormatFloat(value, 'f', 0, 64) != string(n.whole) && strconv.FormatFloat(value, 'f', -1, 64) != string(n.whole)
 }

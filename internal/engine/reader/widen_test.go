@@ -10,7 +10,7 @@ func TestWiden(t *testing.T) {
 		{"DOUBLE", "VARCHAR", "VARCHAR"},
 		{"VARCHAR", "JSON", "JSON"},
 		{"DATE", "TIMESTAMP", "TIMESTAMP"},
-		{"TIMESTAMP", TimestampTZ, TimestampTZ},
+		{"TIMESTAMP", TimestampTZ, ""},
 		{"DATE", "DOUBLE", ""},
 		{"BIGINT[]", "DOUBLE[]", "DOUBLE[]"},
 		{"BIGINT[]", "DOUBLE", ""},

@@ -9,7 +9,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // OpenTable returns an input with one part for each file of a table, and a version that identifies
@@ -70,6 +72,10 @@ func BadInTable(t *pb.Table) func(*processor.BadRecord) error {
 		advice := "a table that is read whole can't skip it: correct the file or the table's options, as in " + api.TableOption(t.GetName(), "types=NAME VARCHAR")
 		if wider.Add(bad) {
 			advice = "add " + api.TypesFlag(wider.List)
+		} else if misfits, ok := errors.AsType[reader.Misfits](bad.Cause); ok && t.GetFiles().GetFormat() == pb.Format_FORMAT_CSV {
+			if flags, _ := format.CSVAdvice(t.GetName(), misfits[0].Value); flags != "" {
+				advice = "to read it, use " + flags
+			}
 		}
 		f := processor.Fatal("bad record at offset %d of %s: %v; %s", bad.Offset, bad.File, bad.Cause, advice)
 		f.Detail.Widenings = wider.List

@@ -35,6 +35,7 @@ func (w *Widenings) Add(bad *processor.BadRecord) bool {
 			i, w.List = len(w.List), append(w.List, &pb.Widening{Column: m.Column.Name, Guessed: m.Column.Type, Table: w.Table})
 		}
 		known, needed := w.List[i], w.typeFor(m)
+		known.TimeFormat = cmp.Or(known.GetTimeFormat(), m.Format)
 		if t := reader.Widen(cmp.Or(known.GetWider(), needed), needed); t != "" && t != known.GetWider() {
 			known.Wider, known.Value, known.File = t, m.Value, w.givenName(bad.File)
 		}
@@ -46,6 +47,8 @@ func (w *Widenings) Add(bad *processor.BadRecord) bool {
 func (w *Widenings) typeFor(m reader.Misfit) string {
 	c := m.Column
 	switch {
+	case m.Format != "": // only the order of day and month changes
+		return c.Type
 	case !c.Guessed || !utf8.ValidString(m.Value):
 		return ""
 	case m.Wider != "" && strings.Count(m.Wider, "JSON") == strings.Count(c.Type, "JSON"):

@@ -211,11 +211,8 @@ func (d Dialect) cast(c Column, name, typ string) string {
 		}
 		return fmt.Sprintf("CAST(nullif(%s, '') AS %s)", name, typ)
 	case "json":
-		switch {
-		case typ == "JSON" || nested:
+		if typ == "JSON" || nested {
 			return fmt.Sprintf("CAST(%s::JSON AS %s)", name, typ)
-		case typ == "TIMESTAMP" && c.Kind == "tz":
-			return fmt.Sprintf("CAST(%s::JSON->>'$' AS TIMESTAMPTZ) AT TIME ZONE 'UTC'", name)
 		}
 		return fmt.Sprintf("CAST(%s::JSON->>'$' AS %s)", name, typ)
 	}

@@ -6,10 +6,12 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
+	"sync"
 	"syscall"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/sqlname"
 )
@@ -45,7 +47,7 @@ func (r *run) failure(ctx context.Context, err error) error {
 	case duckdb.KindQuery, duckdb.KindPermission:
 		return processor.Fatal("%s", message)
 	case duckdb.KindData:
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA, "%s", withoutDerivedNames(message))
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA, "%s", r.withAdvice(withoutDerivedNames(message)))
 	case duckdb.KindIO:
 		if strings.Contains(sqlname.Fold(message), "no space left") {
 			return fmt.Errorf("%w (%s)", syscall.ENOSPC, message)
@@ -59,6 +61,24 @@ var (
 	derivedName   = regexp.MustCompile(`\b__[a-z]+\d`)
 	derivedSource = regexp.MustCompile(` when casting from source column __[a-z]+\d\w*`)
 )
+
+// uncastText matches the text in DuckDB's message about a failed cast to a number, a truth value or a time.
+var uncastText = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(`(?:Could not convert string|field format:|out of range:|Could not parse string) ['"](.{1,60}?)['"](?: to | according |, expected|$)`)
+})
+
+// withAdvice adds to a failed cast the CSV flags that would have read its text. Records from an
+// earlier stage may come from CSV too.
+func (r *run) withAdvice(message string) string {
+	fromCSV := r.in.Format == pb.Format_FORMAT_CSV || r.in.Format == pb.Format_FORMAT_ARROW || len(r.q.step.GetTables()) > 0
+	first, _, _ := strings.Cut(message, "\n")
+	if match := uncastText().FindStringSubmatch(first); match != nil && fromCSV {
+		if flags, _ := format.CSVAdvice("", match[1]); flags != "" {
+			return first + " (to read such a value from CSV, use " + flags + ")" + message[len(first):]
+		}
+	}
+	return message
+}
 
 // withoutDerivedNames removes the parts of DuckDB's message that quote SQL which the user didn't write.
 func withoutDerivedNames(message string) string {

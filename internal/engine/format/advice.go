@@ -1,0 +1,64 @@
+package format
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// numberFormats are the usual decimal marks and thousands separators, apart from the default.
+var numberFormats = []reader.Dialect{
+	{DecimalMark: ','}, {Thousands: ','}, {DecimalMark: ',', Thousands: '.'},
+	{Thousands: ' '}, {DecimalMark: ',', Thousands: ' '}, {Thousands: '\''}, {Thousands: '_'},
+}
+
+// CSVAdvice returns the flags that make numbers or NULLs of CSV values, and how many of the values
+// they explain. Table is as for api.FormatFlag.
+func CSVAdvice(table string, values ...string) (flags string, explained int) {
+	var nulls, numbers, list []string
+	for _, value := range values {
+		reads := func(d reader.Dialect) bool { return d.IsNumber(value) }
+		if reader.MeansNull(value) {
+			nulls = append(nulls, value)
+		} else if !reads(reader.Dialect{}) && slices.ContainsFunc(numberFormats, reads) {
+			numbers = append(numbers, value)
+		}
+	}
+	if len(numbers) > 0 {
+		list = append(list, numberFlags(table, numbers))
+	}
+	for _, null := range slices.Compact(slices.Sorted(slices.Values(nulls))) {
+		list = append(list, api.FormatFlag(table, "csv-null", null))
+	}
+	return strings.Join(list, " and "), len(nulls) + len(numbers)
+}
+
+// numberFlags returns the flags for the format that reads most of the numbers. It offers both
+// meanings of the comma for numbers such as 1,234.
+func numberFlags(table string, numbers []string) string {
+	counts := make([]int, len(numberFormats))
+	for i, d := range numberFormats {
+		for _, number := range numbers {
+			if d.IsNumber(number) {
+				counts[i]++
+			}
+		}
+	}
+	flags := func(d reader.Dialect) string {
+		var list []string
+		if d.DecimalMark != 0 {
+			list = append(list, api.FormatFlag(table, "csv-decimal", string(d.DecimalMark)))
+		}
+		if d.Thousands != 0 {
+			list = append(list, api.FormatFlag(table, "csv-thousands", string(d.Thousands)))
+		}
+		return strings.Join(list, " ")
+	}
+	best := slices.Index(counts, slices.Max(counts))
+	if best == 0 && counts[1] == counts[0] {
+		return flags(numberFormats[0]) + " or " + flags(numberFormats[1])
+	}
+	return flags(numberFormats[best])
+}

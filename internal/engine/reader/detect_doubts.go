@@ -1,0 +1,164 @@
+package reader
+
+import (
+	"bytes"
+	"slices"
+	"strings"
+	"sync"
+	"unicode"
+	"unicode/utf8"
+)
+
+// doubtsHeader reports whether the sample leaves open if its first record is a header. Is and
+// evident are the result of header.
+func (l *layout) doubtsHeader(is, evident bool) bool {
+	records := l.body()
+	if l.HasHeader || len(records) == 0 {
+		return false
+	}
+	names, _ := l.Fields(records[0].text)
+	columns := l.columnsBelow(records, len(names))
+	if namesYears(names, columns) || numbersColumns(names, columns) {
+		return false
+	}
+	var likeName, likeValue, typedValue bool
+	for i, name := range names {
+		switch usual := l.usualLook(columns[i]); {
+		case l.isNull([]byte(name)):
+		case usual != looksText:
+			typedValue = typedValue || usual != looksLetter && l.lookOf(name) == usual
+		case slices.Contains(columns[i], name):
+			likeValue = true
+		case l.lookOf(name) == looksText:
+			likeName = likeName || isUsualName(name) || is && standsOut(strings.TrimSpace(name), columns[i])
+		}
+	}
+	switch {
+	case evident:
+		return typedValue
+	case is:
+		return likeValue || !likeName
+	}
+	return likeName && !likeValue
+}
+
+// sameFirstRecords reports whether several samples begin with one record, and go on differently.
+func (t *trial) sameFirstRecords() bool {
+	first, differ := t.layouts[0].body(), false
+	for _, l := range t.layouts[1:] {
+		other := l.body()
+		if len(first) == 0 || len(other) == 0 || !bytes.Equal(TrimLineEnd(first[0].text), TrimLineEnd(other[0].text)) {
+			return false
+		}
+		differ = differ || !bytes.Equal(l.text, t.layouts[0].text)
+	}
+	return differ
+}
+
+// usualNames are common names of columns with text.
+var usualNames = sync.OnceValue(func() []string {
+	return strings.Fields(`address author category city code color comment company country customer date day department
+description email event file first firstname gender group host id item key kind label language last lastname level line location
+message name note path phone product region sex sku source state status street subject tag tags target text time timestamp title
+type url user username value word zip`)
+})
+
+// isUsualName reports whether a field is a common name of a column, or ends like one: order_id,
+// First Name.
+func isUsualName(field string) bool {
+	words := strings.FieldsFunc(strings.ToLower(field), func(c rune) bool { return c == ' ' || c == '_' })
+	if len(words) > 1 {
+		return slices.Contains([]string{"id", "name", "code", "date", "type"}, words[len(words)-1])
+	}
+	return len(words) == 1 && slices.Contains(usualNames(), words[0])
+}
+
+// textTraits are the traits in which a column's name often differs from all its values.
+var textTraits = []func(text string) bool{
+	func(text string) bool { first, _ := utf8.DecodeRuneInString(text); return unicode.IsUpper(first) },
+	func(text string) bool { return strings.ContainsFunc(text, unicode.IsLower) },
+	func(text string) bool { return strings.ContainsFunc(text, unicode.IsDigit) },
+	func(text string) bool { return strings.ContainsAny(text, "@/") },
+	func(text string) bool { return strings.Contains(text, "_") },
+}
+
+// manyValues is the number of values from which equal lengths and repeats are no accident.
+const manyValues = 8
+
+// standsOut reports whether a field is written unlike all the values below it, or is missing
+// among values that keep repeating.
+func standsOut(field string, values []string) bool {
+	all := func(are func(value string) bool) bool {
+		return !slices.ContainsFunc(values, func(value string) bool { return !are(strings.TrimSpace(value)) })
+	}
+	if len(values) >= manyValues {
+		size, distinct := len(strings.TrimSpace(values[0])), slices.Compact(slices.Sorted(slices.Values(values)))
+		sameSize := size != len(field) && all(func(value string) bool { return len(value) == size })
+		if sameSize || manyValues*len(distinct) <= len(values) {
+			return true
+		}
+	}
+	return len(values) > 0 && slices.ContainsFunc(textTraits, func(has func(string) bool) bool {
+		return all(func(value string) bool { return has(value) != has(field) })
+	})
+}
+
+// rareDelimiters are never detected, since values often have them.
+var rareDelimiters = []string{"\x01", "\x1f", "^", "~", Whitespace, ":"}
+
+// otherDelimiter returns a delimiter that fits the samples about as well as the best trial's; "" if
+// there is none.
+func (d *detector) otherDelimiter(best *trial, trials []*trial) string {
+	if d.HasDelimiter || best.Delimiter == "\t" && best.layouts[0].width > 1 { // values rarely have tabs
+		return ""
+	}
+	if best.layouts[0].width == 1 {
+		return d.rareDelimiter(best)
+	}
+	for _, t := range trials {
+		asGood := t.layouts[0].width > 1 && t.lost <= best.lost && t.quoted >= best.quoted
+		if t.Delimiter != best.Delimiter && asGood && !d.inNumbers(t.Delimiter) {
+			return t.Delimiter
+		}
+	}
+	return ""
+}
+
+// rareDelimiter returns a delimiter that makes a table of one column of text; "" if there is none.
+// Prose has spaces and colons too, so the table must be aligned, or have numbers or times.
+func (d *detector) rareDelimiter(one *trial) string {
+	whole := one.layouts[0]
+	records := whole.body()
+	if len(records) < 2 || whole.usualLook(whole.columnsBelow(records, 1)[0]) != looksText {
+		return ""
+	}
+	for _, delimiter := range rareDelimiters {
+		given := d.Given
+		given.Delimiter, given.Quote = delimiter, '"'
+		l := newLayout(&given, d.samples[0], min(d.window, windowBytes/8))
+		if l.width < 2 || len(l.body()) < 2 || 10*l.lost() > len(l.records) {
+			continue
+		}
+		typed := slices.ContainsFunc(l.columnsBelow(l.body(), l.width), func(values []string) bool { return l.usualLook(values) != looksText })
+		aligned := slices.ContainsFunc(l.body(), func(r shape) bool { return strings.Contains(strings.TrimSpace(asString(r.text)), "  ") })
+		if typed || delimiter == Whitespace && aligned || delimiter != Whitespace && delimiter != ":" {
+			return delimiter
+		}
+	}
+	return ""
+}
+
+// nullWords has the words that programs write for a missing value, in lower case.
+var nullWords = []string{"na", "n/a", "#n/a", "n.a.", "<na>", "nat", "null", "(null)", "none", "nil", `\n`, "missing", "-", "--", "?", "."}
+
+// MeansNull reports whether a value is a usual way to write a missing one.
+func MeansNull(value string) bool {
+	return slices.Contains(nullWords, strings.ToLower(strings.TrimSpace(value)))
+}
+
+// IsNumber reports whether a value is a number with the dialect's DecimalMark and Thousands.
+func (d *Dialect) IsNumber(value string) bool {
+	plain, _ := d.plainNumber(nil, []byte(strings.TrimSpace(value)))
+	_, ok := parseNumeral(plain)
+	return ok
+}

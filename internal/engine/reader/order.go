@@ -1,0 +1,120 @@
+package reader
+
+import (
+	"bytes"
+	"math/bits"
+	"strings"
+	"time"
+)
+
+// dateOrder says whether a time format begins with the day or with the month.
+type dateOrder int8
+
+const (
+	// noOrder is that of a format that begins with the year, or has the month's name.
+	noOrder    dateOrder = 0
+	dayFirst   dateOrder = 1
+	monthFirst           = -dayFirst
+)
+
+func orderOf(format string) dateOrder {
+	format = strings.ReplaceAll(format, "%-", "%")
+	day, month := strings.Index(format, "%d"), strings.Index(format, "%m")
+	switch {
+	case day < 0 || month < 0 || strings.ContainsAny(format[:min(day, month)], "Yy"):
+		return noOrder
+	case day < month:
+		return dayFirst
+	}
+	return monthFirst
+}
+
+// OtherOrder returns a guessed TimeFormat with its day and its month exchanged.
+func OtherOrder(format string) string {
+	return orderSwapper.Replace(format)
+}
+
+var orderSwapper = strings.NewReplacer("%d", "%m", "%m", "%d")
+
+// ISODate returns the date of a value in a TimeFormat, as YYYY-MM-DD.
+func ISODate(value, format string) string {
+	m, _ := parseMoment([]byte(value), format)
+	return time.Unix(m.seconds, 0).UTC().Format(time.DateOnly)
+}
+
+// having returns the formats that have an order.
+func (r *guessRules) having(order dateOrder) (types typeSet) {
+	for i, f := range r.formats {
+		if orderOf(f.format) == order {
+			types |= asFirstFormat << i
+		}
+	}
+	return types
+}
+
+// tableOrder is the one order of day and month in a table.
+type tableOrder struct {
+	same, other typeSet // the formats that have the order, and those that have the opposite one
+	// shown means that the job's format or a column allows no other order.
+	shown bool
+}
+
+// orderIn finds the order of a table's columns. The job's format decides, or else the first column
+// that fits only one order. Otherwise the day comes first, unless times have AM and PM.
+func (r *guessRules) orderIn(columns []guess) tableOrder {
+	day, month := r.having(dayFirst), r.having(monthFirst)
+	evidence := []typeSet{r.first & (day | month) & -(r.first & (day | month))}
+	for i := range columns {
+		evidence = append(evidence, columns[i].left())
+	}
+	order := tableOrder{same: day, other: month}
+	for _, left := range evidence {
+		switch {
+		case left == 0:
+		case left&^day == 0:
+			return tableOrder{day, month, true}
+		case left&^month == 0:
+			return tableOrder{month, day, true}
+		case left&-left&month != 0:
+			order = tableOrder{same: month, other: day}
+		}
+	}
+	return order
+}
+
+// apply gives a column of dates or times the table's order, unless it has the job's format. A
+// column that fits only the opposite order is text.
+func (o tableOrder) apply(g *guess, c *Column) {
+	left := g.left()
+	if c.TimeFormat == "" || left&g.rules.first != 0 {
+		return
+	}
+	if left&^o.other == 0 {
+		c.Type, c.Doubt = "VARCHAR", Doubt{Has: "another order of day and month than the table", Other: c.Type}
+		return
+	}
+	if left &^= o.other; o.shown && left&o.same != 0 {
+		left &= o.same
+	}
+	c.Type, c.TimeFormat = g.rules.typeAt(bits.TrailingZeros64(uint64(left)))
+	c.Date, c.OrderGuessed = g.date, !o.shown && left&-left&o.same != 0
+}
+
+// hidesOrder reports whether a date's first two numbers are equal.
+func hidesOrder(date []byte) bool {
+	first, rest := cutDigits(date)
+	second, _ := cutDigits(rest[min(1, len(rest)):])
+	return bytes.Equal(bytes.TrimLeft(first, "0"), bytes.TrimLeft(second, "0"))
+}
+
+// otherFormat returns a Misfit's Format for a value that the builder has refused.
+func (b *builder) otherFormat(value []byte) string {
+	if !b.column.OrderGuessed || b.kind != kindTime {
+		return ""
+	}
+	other := OtherOrder(b.column.TimeFormat)
+	if _, ok := parseFormatted(bytes.TrimSpace(value), other); !ok {
+		return ""
+	}
+	return other
+}

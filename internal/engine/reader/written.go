@@ -1,0 +1,185 @@
+package reader
+
+import (
+	"bytes"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// This file decides which texts a guess takes for numbers. A text is a number if it is written as
+// programs write numbers, and if its type keeps it apart from the column's other texts:
+//
+//   - Codes are text: 01220, +4930, 12e3 (isCode).
+//   - Numbers that a DOUBLE would change are text (isRounded).
+//   - nan, inf and 1e5 are numbers only beside other numbers (mayBeName).
+//   - Versions are text: 1.10 beside 1.1 (decimals).
+//
+// The guess applies these rules to the sample, and a guessed column to each later value. JSON says
+// itself which values are numbers, so only isRounded applies to it.
+
+// isCode reports whether a numeral has zeros or a plus in front, like a postal code or a phone
+// number, or has an exponent that no program would write, like 12e3.
+func (n numeral) isCode(f Format) bool {
+	oddExponent := n.bareExponent && (len(n.whole) > 1 || n.whole[0] == '0')
+	return n.plus || len(n.whole) > 1 && n.whole[0] == '0' || oddExponent && f != JSON
+}
+
+// mayBeName reports whether a number could as well be a name or a code.
+func mayBeName(number []byte) bool {
+	n, ok := parseNumeral(number)
+	return !ok || n.bareExponent
+}
+
+// The digits of a DOUBLE.
+const (
+	// exactDigits is how many digits a DOUBLE always keeps.
+	exactDigits = 15
+	// printedDigits is how many digits programs print of a DOUBLE. They differ in the last one.
+	printedDigits = 17
+	// longWhole is the number of digits before the point from which a DOUBLE may lose a cent.
+	longWhole = 14
+)
+
+// isRounded reports whether value, the DOUBLE next to a numeral, has lost some of its digits. Programs
+// write a DOUBLE with its exact digits, or with the fewest that identify it and then zeros.
+func (n numeral) isRounded(value float64) bool {
+	limit := printedDigits
+	if len(n.whole) >= longWhole {
+		limit = exactDigits
+	}
+	if value != 0 && len(n.whole)+len(n.fraction) <= limit {
+		return false
+	}
+	whole, fraction := bytes.TrimLeft(n.whole, "0"), n.fraction
+	if len(whole) == 0 {
+		fraction = bytes.TrimLeft(fraction, "0")
+	}
+	if written := len(whole) + len(fraction); written <= limit {
+		return value == 0 && written > 0
+	}
+	if n.hasDigitsOf(value) {
+		return false
+	}
+	digits := string(whole) + string(fraction)
+	printed := func(places int) string {
+		mantissa, _, _ := strings.Cut(strconv.FormatFloat(max(value, -value), 'e', places, 64), "e")
+		return strings.TrimRight(strings.Replace(mantissa, ".", "", 1), "0")
+	}
+	significant := strings.TrimRight(digits, "0")
+	return value == 0 || len(significant) > limit && significant != printed(-1) && significant != printed(len(digits)-1)
+}
+
+// hasDigitsOf quickly recognizes most numerals that are a DOUBLE's exact digits, as numpy writes
+// them. Printing that many digits would take ten times as long as reading them.
+func (n numeral) hasDigitsOf(value float64) bool {
+	const exactPowers = 22 // a DOUBLE holds the powers of ten up to this one
+	places := len(n.fraction) - n.exponent
+	digits, exact := n.scaled(places)
+	if !exact || places < 0 || places > exactPowers || digits.HighBits() != 0 || digits.LowBits() > 1e19 {
+		return false
+	}
+	value, power := math.Abs(value), math.Pow10(places)
+	product := float64(value * power)
+	rest := product - math.Trunc(product) + math.FMA(value, power, -product)
+	return math.Abs(float64(int64(uint64(product)-digits.LowBits()))+rest) <= 0.5
+}
+
+// mostDecimals is how many different versions a column may have.
+const mostDecimals = 1000
+
+// decimals collects the numbers with a point in a column, to tell versions from amounts.
+type decimals struct {
+	texts  []string        // each once
+	known  map[uint64]bool // the digits and places of texts
+	amount bool            // one is written as no version is: -1.5, 2.05, 2.00 or 1.5e3
+	added  int
+}
+
+// done reports whether more values would make no difference.
+func (d *decimals) done() bool {
+	return len(d.texts) > mostDecimals || d.amount && d.added > mostDecimals
+}
+
+// add adds a number that is not an integer. Digits and places are the result of shortNumber, or 0.
+func (d *decimals) add(text []byte, digits uint64, places int) {
+	if d.added++; places == 0 || text[0] == '-' {
+		d.amount = true
+	} else if key := digits<<5 | uint64(places); !d.known[key] {
+		if d.known == nil {
+			d.known = map[uint64]bool{}
+		}
+		d.known[key], d.texts = true, append(d.texts, string(text))
+		d.amount = d.amount || places > 1 && text[len(text)-places] == '0'
+	}
+}
+
+// mayBeVersions reports whether all the numbers are written as versions are.
+func (d *decimals) mayBeVersions() bool { return !d.amount && !d.done() }
+
+// twins returns two texts that are one number, such as 1.1 and 1.10; nil if there are none.
+func (d *decimals) twins() []string {
+	first := map[string]string{}
+	for _, text := range d.texts {
+		short := strings.TrimRight(text, "0")
+		if twin, found := first[short]; found && !strings.HasSuffix(short, ".") {
+			return []string{twin, text}
+		}
+		first[short] = text
+	}
+	return nil
+}
+
+// tenth returns two texts such as 1.9 and 1.10, which have another order as numbers than as
+// versions; nil if there are none.
+func (d *decimals) tenth() []string {
+	for _, text := range d.texts {
+		whole, fraction, _ := strings.Cut(text, ".")
+		if len(fraction) != 2 || fraction[1] != '0' {
+			continue
+		}
+		isLater := func(other string) bool {
+			return len(other) == len(text)-1 && strings.HasPrefix(other, whole+".") && other > text
+		}
+		if i := slices.IndexFunc(d.texts, isLater); i >= 0 {
+			return []string{d.texts[i], text}
+		}
+	}
+	return nil
+}
+
+// versions finds the twins of Column.Versions among later values.
+type versions struct {
+	written map[string]string // by the text without its last zeros
+	// tails has the last two bytes that a twin can have. It spares most values the lookup.
+	tails [256]bool
+}
+
+// tail packs the last two bytes of a number into one.
+func tail(text string) byte { return text[len(text)-2]<<4 | text[len(text)-1]&15 }
+
+func newVersions(list string) *versions {
+	v := &versions{written: map[string]string{}}
+	for text := range strings.FieldsSeq(list) {
+		short := strings.TrimRight(text, "0")
+		if len(short) < len("1.1") || strings.HasSuffix(short, ".") {
+			continue
+		}
+		v.written[short] = text
+		for _, twin := range []string{short, short + "0", short + "00", short + "000"} {
+			v.tails[tail(twin)] = v.tails[tail(twin)] || twin != text
+		}
+	}
+	return v
+}
+
+// hasTwin reports whether the sample has a value's number in another text.
+func (v *versions) hasTwin(value []byte) bool {
+	text := strings.TrimSpace(asString(value))
+	if len(text) < len("1.1") || !v.tails[tail(text)] {
+		return false
+	}
+	written, found := v.written[strings.TrimRight(text, "0")]
+	return found && written != text
+}

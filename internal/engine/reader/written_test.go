@@ -1,0 +1,52 @@
+package reader
+
+import (
+	"math"
+	"math/big"
+	"math/rand/v2"
+	"strconv"
+	"strings"
+	"testing"
+)
+
+// A long decimal is a DOUBLE if it is the DOUBLE's exact value, rounded to its digits, by math/big.
+func TestLongDecimals(t *testing.T) {
+	random := rand.New(rand.NewPCG(3, 4))
+	for range 3000 {
+		value := (1 + random.Float64()) * math.Pow10(random.IntN(20)-10)
+		places := 17 + random.IntN(4)
+		text := []byte(strconv.FormatFloat(value, 'e', places, 64))
+		if random.IntN(2) == 0 {
+			text[places+1] = byte('1' + random.IntN(9))
+		}
+		near, _ := strconv.ParseFloat(string(text), 64)
+		want := text[places+1] == '0' || big.NewFloat(near).Text('e', places) == string(text)
+		if got := gotNumber(rfc4180, Column{Type: "DOUBLE", Guessed: true}, string(text)) != "bad"; got != want {
+			t.Fatalf("%s fits: %t", text, got)
+		}
+	}
+}
+
+// A value has the same effect in the sample and after it.
+func TestLaterValuesFollowTheRuleOfTheSample(t *testing.T) {
+	for _, sample := range []string{"1|2", "1.1|2.5", "1.10|2.50", "1.50|2.00", "nan", "2026-01-02", "2026-01-02 10:00:00", "2026-01-02T10:00:00Z"} {
+		values := "7|007|12e3|1.5e-3|1e-05|1e5|1.1|1.10|1.100| 2.50|3.10|inf|0.12345678901234567890|1e-400"
+		if strings.HasPrefix(sample, "2026") {
+			values = "2026-01-03|2026-01-03 10:00|2026-01-03T10:00:00+02:00"
+		}
+		for value := range strings.SplitSeq(values, "|") {
+			text := "k,v\nx," + strings.ReplaceAll(sample, "|", "\nx,") + "\n"
+			guessed, want := detectText(text, Given{}).Columns()[1], detectText(text+"x,"+value+"\n", Given{}).Columns()[1].Type
+			decoder := NewDecoder(Options{Dialect: rfc4180, Fields: []string{"k", "v"}, Columns: []Column{guessed}})
+			decoder.Add(Block{Text: []byte("x," + value + "\n")}, &File{})
+			got := guessed.Type
+			if bad := decoder.Take().Bad; len(bad) > 0 {
+				got = bad[0].Err.(Misfits)[0].Wider
+			}
+			// The restart of an empty column reads its values again, and widens further.
+			if got != want && !(guessed.Empty && got == "BIGINT") {
+				t.Errorf("%q after %s gives %s, but %s in the sample", value, sample, got, want)
+			}
+		}
+	}
+}

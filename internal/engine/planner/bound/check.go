@@ -44,7 +44,8 @@ type checker struct {
 	equal []classes
 }
 
-var errApart = errors.New("its join compares rows that have no key in common")
+// ErrUnread is the reason for a query that names a table, and has no need to scan it.
+var ErrUnread = errors.New("its answer doesn't depend on the records")
 
 // Check returns why the batches of a choice would not give the query's answer, or nil if they would.
 func (p *Plan) Check(choice Choice) error {
@@ -59,11 +60,17 @@ func (p *Plan) Check(choice Choice) error {
 		c.equal = append(c.equal, equal)
 	}
 	shares, err := c.shares(p.root)
-	if err == nil && len(shares) != 1 {
-		return errApart
+	switch {
+	case err == nil && len(shares) == 0:
+		return ErrUnread
+	case err == nil && len(shares) > 1:
+		return errors.New("its join compares rows that have no key in common")
 	}
 	return err
 }
+
+// CheckSplit is Check for one table that is split anywhere.
+func (p *Plan) CheckSplit(table int) error { return p.Check(Choice{Tables: map[int][]int{table: nil}}) }
 
 // Needed returns the tables of a valid choice without whose rows a batch has no answer. A key value that
 // such a table lacks can be removed from the other divided tables.
@@ -94,7 +101,7 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 	switch {
 	case o.table >= 0:
 		return c.divided(o.table), nil
-	case o.combines == innerJoin:
+	case o.combines == innerJoin, c.isLateralOverDivided(o, children):
 		shares = c.merge(slices.Concat(children...), o.equal)
 	case o.combines == leftJoin:
 		shares, err = c.keepLeft(o, children[0], children[1])
@@ -104,18 +111,26 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case len(shares) == 0 && o.volatile != "":
-		return nil, errors.New(o.volatile + " would give each batch other rows")
+	case len(shares) == 0 && c.varies(o) != "":
+		return nil, errors.New(c.varies(o) + " would give each batch other rows")
 	case len(shares) > 0 && slices.ContainsFunc(o.groups, func(group []columnID) bool { return len(shares) > 1 || !c.within(shares[0], group) }):
 		return nil, errors.New(groupers[o.name] + " needs all records at once")
 	}
 	return shares, nil
 }
 
+// isLateralOverDivided reports whether an operator is a lateral inner join, whose subquery alone reads a
+// table that is split without a key. Each row of that table then finds all of its matches in its own batch.
+func (c *checker) isLateralOverDivided(o *operator, children [][]share) bool {
+	lateral := o.name == "DELIM_JOIN" && text(o.node, "join_type") == "INNER"
+	return lateral && len(c.choice.Types) == 0 && len(children[0]) == 0
+}
+
 // groupers name the operators that have groups, for messages.
 var groupers = map[string]string{
-	Aggregate: "an aggregate", "WINDOW": "a window function", Distinct: "DISTINCT", Order: "ORDER BY", Limit: "LIMIT",
+	aggregate: "an aggregate", window: "a window function", distinct: "DISTINCT", order: "ORDER BY", limit: "LIMIT",
 	"SAMPLE": "a sample", "UNION": "UNION", "INTERSECT": "INTERSECT", "EXCEPT": "EXCEPT",
+	"POSITIONAL_JOIN": "a positional join", "RECURSIVE_CTE": "a recursive query",
 }
 
 // divided returns the share of a table, unless the choice leaves it whole.
@@ -210,7 +225,9 @@ func (c *checker) keepAll(o *operator, children [][]share) ([]share, error) {
 	if len(all) == 0 {
 		return nil, nil
 	}
-	if slices.ContainsFunc(children, func(shares []share) bool { return len(shares) != 1 }) || o.combines == fullJoin && !c.meets(all[0], all[1], o.equal) {
+	// Without a key, the children read the same table, and the batches would mix the order of their rows.
+	apart := len(c.choice.Types) == 0 || slices.ContainsFunc(children, func(shares []share) bool { return len(shares) != 1 })
+	if apart || o.combines == fullJoin && !c.meets(all[0], all[1], o.equal) {
 		return nil, errors.New("a full join or a union needs all records of a table at once")
 	}
 	return []share{{}}, nil

@@ -1,8 +1,8 @@
 package bound
 
 import (
+	"encoding/json"
 	"reflect"
-	"slices"
 )
 
 // fresh returns a new column for each type. A nil type is unknown.
@@ -63,11 +63,12 @@ func (p *Plan) value(o *operator, e object, in []columnID) columnID {
 		return id
 	case "BOUND_CAST":
 		from := p.value(o, field(e, "child"), in)
-		p.columns = append(p.columns, column{typ: typ, from: from, cast: true, tryCast: e["try_cast"] == true})
+		p.columns = append(p.columns, column{typ: typ, from: from, cast: true, tryCast: e["try_cast"] == true, expression: e, in: in})
 		return columnID(len(p.columns) - 1)
 	}
 	p.reads(o, e, in)
-	return p.fresh(typ)[0]
+	p.columns = append(p.columns, column{typ: typ, from: -1, expression: e, in: in})
+	return columnID(len(p.columns) - 1)
 }
 
 func (p *Plan) values(o *operator, expressions []object, in []columnID) (ids []columnID) {
@@ -95,8 +96,8 @@ func (p *Plan) reads(o *operator, v any, in []columnID) {
 		if text(v, "expression_class") == "BOUND_REF" && in != nil {
 			p.use(p.at(in, number(v["index"])))
 		}
-		if name := text(v, "name"); slices.Contains(p.volatile, name) {
-			o.volatile = name + "()"
+		if name := text(v, "name"); text(v, "expression_class") == "BOUND_FUNCTION" && IsVolatile(name) {
+			o.volatile = max(o.volatile, name) // the same one in each run
 		}
 		for key, e := range v {
 			if key == "function_data" { // a lambda's references mean its own arguments
@@ -161,6 +162,7 @@ func text(n object, key string) string {
 
 // number returns an integer of the plan; 0 if it is absent.
 func number(v any) int {
-	n, _ := v.(float64)
-	return int(min(n, 2*firstTable))
+	digits, _ := v.(json.Number)
+	n, _ := digits.Int64() // the largest integer if it is out of range
+	return int(n)
 }

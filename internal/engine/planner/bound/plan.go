@@ -1,6 +1,6 @@
-// Package bound decides how a query's tables may be divided among batches, so that the answers of
-// all batches together are the query's answer. It reads the bound plan that DuckDB writes before
-// it optimizes. Package derive picks one of the valid choices, and rewrites the query.
+// Package bound reads the bound plan that DuckDB writes before it optimizes, and so says what a query
+// means. It decides how the query's tables may be divided among batches, what its keys and aggregates
+// are, and whether two queries compute the same. Package derive writes the SQL.
 package bound
 
 import (
@@ -16,11 +16,19 @@ type object = map[string]any
 
 // Plan is a query's operators, reduced to what they need of their rows.
 type Plan struct {
+	document object
 	root     *operator
 	columns  []column // by ID
 	tables   map[int][]columnID
-	volatile []string
-	err      error // the first part of the plan that is not understood
+	with     map[int]*withQuery // by DuckDB's index
+	leaves   int                // how many operators without a child were read
+	err      error              // the first part of the plan that is not understood
+}
+
+// withQuery is the plan of a WITH query.
+type withQuery struct {
+	root *operator
+	read bool // by an operator so far
 }
 
 // columnID identifies a value of each row. A column keeps its ID through all operators that leave its
@@ -36,6 +44,11 @@ type column struct {
 	// read means that an expression or the answer has the value. Tested means that a filter keeps
 	// the rows in which it is true.
 	read, tested bool
+	// by is the operator that makes the column. Expression computes it from the columns in; it is nil for
+	// a scan or a copy.
+	by         *operator
+	expression object
+	in         []columnID
 }
 
 // equality says that two columns are equal. If it is nullSafe, NULL equals NULL.
@@ -63,15 +76,21 @@ const (
 // operator is a node of a Plan.
 type operator struct {
 	name     string // DuckDB's, without LOGICAL_
+	node     object
 	combines combination
 	children []*operator
-	out      []columnID
-	table    int // the table that it scans; -1 for none
+	in, out  []columnID
+	first    columnID // the first of the columns that it makes
+	leaf     int      // its number among the operators without a child
+	table    int      // the table that it scans; -1 for none
 	equal    []equality
 	// groups are sets of columns. Rows that agree in a set must be in one batch.
-	groups   [][]columnID
-	mark     columnID // of a mark join; -1 otherwise
-	volatile string   // a volatile function that it calls
+	groups [][]columnID
+	keys   []columnID // of an aggregate
+	mark   columnID   // of a mark join; -1 otherwise
+	// correlated means that it computes a subquery for each of the outer query's values.
+	correlated bool
+	volatile   string // a volatile function that it calls
 }
 
 // firstTable is the number of rows by which a plan shows the stand-in for table 0.
@@ -83,43 +102,40 @@ func StandIn(table int, values []string) string {
 	return fmt.Sprintf("repeat_row(%s, num_rows := %d)", strings.Join(values, ", "), firstTable+table)
 }
 
-// Read reads the result of json_serialize_plan for a query whose tables are stand-ins. Volatile names the
-// functions whose value changes with each call. It returns an error for a plan that it doesn't understand.
-func Read(document string, volatile []string) (*Plan, error) {
+// Read reads the result of json_serialize_plan for a query whose tables are stand-ins. It returns an error
+// for a plan that it doesn't understand.
+func Read(document string) (*Plan, error) {
 	var top object
-	if err := json.Unmarshal([]byte(document), &top); err != nil {
+	decoder := json.NewDecoder(strings.NewReader(QuoteInfinity(document)))
+	decoder.UseNumber()
+	if err := decoder.Decode(&top); err != nil {
 		return nil, fmt.Errorf("its plan can't be read: %w", err)
 	}
 	plans := objects(top, "plans")
 	if len(plans) != 1 {
 		return nil, fmt.Errorf("DuckDB shows no plan for it: %s", text(top, "error_message"))
 	}
-	p := &Plan{tables: map[int][]columnID{}, volatile: volatile}
+	p := &Plan{document: plans[0], tables: map[int][]columnID{}, with: map[int]*withQuery{}}
 	p.root = p.operator(plans[0])
 	p.use(p.root.out...)
 	return p, p.err
 }
 
-// Operators that can end the part of a plan which runs in each batch.
+// QuoteInfinity makes valid JSON of DuckDB's, which may have a number like 1e400.
+var QuoteInfinity = strings.NewReplacer(`"value":Infinity`, `"value":"Infinity"`, `"value":-Infinity`, `"value":"-Infinity"`, `"value":NaN`, `"value":"NaN"`).Replace
+
+// The names of the operators of a SELECT.
 const (
-	Aggregate = "AGGREGATE_AND_GROUP_BY"
-	Distinct  = "DISTINCT"
-	Order     = "ORDER_BY"
-	Limit     = "LIMIT"
+	aggregate  = "AGGREGATE_AND_GROUP_BY"
+	window     = "WINDOW"
+	projection = "PROJECTION"
+	distinct   = "DISTINCT"
+	order      = "ORDER_BY"
+	limit      = "LIMIT"
 )
 
-// Below returns the plan of the input of the outermost operator with a name, or nil if there is none.
-// It doesn't search subqueries in expressions.
-func (p *Plan) Below(name string) *Plan {
-	for o := p.root; len(o.children) > 0; o = o.children[0] {
-		if o.name == name {
-			below := *p
-			below.root = o.children[0]
-			return &below
-		}
-	}
-	return nil
-}
+// Reads reports whether a plan scans a table. It doesn't if the table is only in an unused WITH query, for example.
+func (p *Plan) Reads(table int) bool { return p.tables[table] != nil }
 
 // Used returns the indexes of a table's columns on which the answer depends.
 func (p *Plan) Used(table int) (used []int) {
@@ -133,12 +149,33 @@ func (p *Plan) Used(table int) (used []int) {
 
 // operator reads an operator and its children.
 func (p *Plan) operator(n object) *operator {
-	o := &operator{name: strings.TrimPrefix(text(n, "type"), "LOGICAL_"), table: -1, mark: -1}
-	var in []columnID
-	for _, c := range objects(n, "children") {
-		child := p.operator(c)
-		o.children, in = append(o.children, child), append(in, child.out...)
+	o := &operator{name: strings.TrimPrefix(text(n, "type"), "LOGICAL_"), node: n, table: -1, mark: -1}
+	children := objects(n, "children")
+	if o.name == "MATERIALIZED_CTE" { // the WITH query becomes the child of its readers
+		p.with[number(n["table_index"])] = &withQuery{root: p.operator(children[0])}
+		return p.operator(children[1])
 	}
+	for _, c := range children {
+		child := p.operator(c)
+		o.children, o.in = append(o.children, child), append(o.in, child.out...)
+	}
+	if len(children) == 0 {
+		p.leaves++
+		o.leaf = p.leaves
+	}
+	o.first = columnID(len(p.columns))
+	p.describe(o, n, o.in)
+	for id := int(o.first); id < len(p.columns); id++ {
+		p.columns[id].by = o
+	}
+	o.correlated = o.name == "DELIM_GET" || slices.ContainsFunc(o.children, func(c *operator) bool {
+		return c.correlated && (o.name != "DELIM_JOIN" || c == o.children[0]) // such a join ends the subquery on its right
+	})
+	return o
+}
+
+// describe finds an operator's columns, and what it needs of its rows.
+func (p *Plan) describe(o *operator, n object, in []columnID) {
 	switch o.out = in; o.name {
 	case "GET":
 		p.scan(o, n, in)
@@ -149,28 +186,38 @@ func (p *Plan) operator(n object) *operator {
 	case "EXPRESSION_GET":
 		p.reads(o, n["expressions"], in)
 		o.out = p.fresh(objects(n, "expr_types")...)
-	case "PROJECTION":
+	case "CTE_REF":
+		p.readWith(o, n)
+	case projection:
 		o.out = p.values(o, objects(n, "expressions"), in)
 	case "UNNEST":
 		o.out = slices.Concat(in, p.values(o, objects(n, "expressions"), in))
 	case "FILTER":
 		p.filter(o, objects(n, "expressions"), in)
 		o.out = p.pick(in, n["projection_map"])
-	case Aggregate:
+	case aggregate:
 		p.aggregate(o, n, in)
-	case "WINDOW":
+	case window:
 		for _, e := range objects(n, "expressions") {
 			o.groups = append(o.groups, p.keys(o, objects(e, "partitions"), in))
 		}
 		o.out = slices.Concat(in, p.values(o, objects(n, "expressions"), in))
-	case Distinct:
+	case distinct:
 		p.reads(o, n["order_by"], in)
 		o.groups = [][]columnID{p.keys(o, objects(n, "distinct_targets"), in)}
-	case Order, Limit:
+	case order, limit:
 		p.reads(o, []any{n["orders"], n["limit_val"], n["offset_val"]}, in)
 		o.groups, o.out = [][]columnID{nil}, p.pick(in, n["projections"])
 	case "SAMPLE":
-		o.groups, o.volatile = [][]columnID{nil}, "a sample"
+		o.groups = [][]columnID{nil}
+	case "POSITIONAL_JOIN":
+		o.groups, o.out = [][]columnID{nil}, p.nullable(in...)
+	case "RECURSIVE_CTE":
+		p.use(in...)
+		o.groups, o.out = [][]columnID{nil}, p.fresh(make([]object, number(n["column_count"]))...)
+	case "PIVOT": // it spreads the lists of each row over columns
+		p.use(in...)
+		o.out = p.fresh(objects(field(n, "bound_pivot"), "types")...)
 	case "CROSS_PRODUCT":
 	case "COMPARISON_JOIN", "ANY_JOIN", "ASOF_JOIN", "DELIM_JOIN":
 		p.join(o, n, in)
@@ -179,7 +226,23 @@ func (p *Plan) operator(n object) *operator {
 	default:
 		p.fail("it has the operator " + o.name)
 	}
-	return o
+}
+
+// readWith reads a use of a WITH query. The first use has the query's own columns, and later ones have copies.
+func (p *Plan) readWith(o *operator, n object) {
+	with, types := p.with[number(n["cte_index"])], objects(n, "chunk_types")
+	switch {
+	case with == nil: // a recursive query reads its own rows
+		o.out = p.fresh(types...)
+		return
+	case len(with.root.out) != len(types):
+		p.fail("its WITH query is not understood")
+	}
+	o.children, o.in, o.out = []*operator{with.root}, with.root.out, with.root.out
+	if with.read {
+		o.out = p.nullable(o.in...)
+	}
+	with.read = true
 }
 
 func (p *Plan) fail(reason string) {
@@ -245,6 +308,7 @@ func (p *Plan) compare(o *operator, e object, kind string, left, right []columnI
 // aggregate reads a GROUP BY. A key that some grouping set lacks is NULL in the rows of that set.
 func (p *Plan) aggregate(o *operator, n object, in []columnID) {
 	keys := p.keys(o, objects(n, "groups"), in)
+	o.keys = keys
 	sets, _ := n["grouping_sets"].([]any)
 	for _, set := range sets {
 		var group []columnID
@@ -262,8 +326,13 @@ func (p *Plan) aggregate(o *operator, n object, in []columnID) {
 			o.out[i] = p.nullable(key)[0]
 		}
 	}
+	o.out = append(o.out, p.values(o, objects(n, "expressions"), in)...)
 	functions, _ := n["grouping_functions"].([]any)
-	o.out = slices.Concat(o.out, p.values(o, objects(n, "expressions"), in), p.fresh(make([]object, len(functions))...))
+	for _, indexes := range functions {
+		id := p.fresh(nil)[0]
+		p.columns[id].expression, p.columns[id].in = object{"expression_class": groupingCall}, p.pick(keys, indexes)
+		o.out = append(o.out, id)
+	}
 }
 
 // join reads a join. DuckDB has turned right joins into left ones.
@@ -273,6 +342,9 @@ func (p *Plan) join(o *operator, n object, in []columnID) {
 		p.compare(o, e, text(e, "comparison"), left, right)
 	}
 	p.reads(o, []any{n["condition"], n["predicate"]}, in)
+	if numbersRows(o) {
+		o.children[0].groups = nil
+	}
 	switch kind := text(n, "join_type"); {
 	case kind == "INNER" && (o.name == "ASOF_JOIN" || o.name == "DELIM_JOIN"):
 		o.combines = leftJoin
@@ -289,6 +361,14 @@ func (p *Plan) join(o *operator, n object, in []columnID) {
 	default:
 		p.fail("it has a join of the type " + kind)
 	}
+}
+
+// numbersRows reports whether a join tells its left rows apart by a window that numbers them. DuckDB adds
+// that window if a subquery reads a list of the outer query, and any numbers will do.
+func numbersRows(join *operator) bool {
+	left, conditions := join.children[0], objects(join.node, "conditions")
+	return join.name == "DELIM_JOIN" && left.name == window && len(conditions) == 1 &&
+		number(field(conditions[0], "left")["index"]) == len(left.in)
 }
 
 // setOperation reads a UNION, INTERSECT or EXCEPT. The last two join on all columns, and count equal rows.

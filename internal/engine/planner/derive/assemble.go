@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
 // split derives a query over input. It returns an unsplittable if the query must run as one batch.
@@ -14,15 +15,18 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*pb
 	if inputs > 1 {
 		return nil, unsplittable("the query reads input more than once")
 	}
-	s, err := d.findSpot(root)
-	if err != nil {
-		return nil, err
-	}
-	if s.root && d.rowwise(s.target) {
+	plan, err := d.boundPlan(ctx, root)
+	switch input := inputNumber(root); {
+	case err != nil:
+		plan = nil // a subquery may still be split
+	case !plan.Reads(input):
+		return nil, because(bound.ErrUnread)
+	case plan.CheckSplit(input) == nil:
 		return &Derivation{Kind: Direct, Reason: "rows are filtered and projected: each batch is processed independently, in source order"}, nil
 	}
-	if names := d.perBatch(); len(names) > 0 {
-		return nil, unsplittable(names[0] + " returns a different value on each call")
+	s, err := d.findSpot(ctx, root, plan)
+	if err != nil {
+		return nil, err
 	}
 	columns := result
 	if !s.root {
@@ -33,15 +37,11 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*pb
 			return nil, err
 		}
 	}
-	if err := d.checkSelect(s.target); err != nil {
-		return nil, err
-	}
 	splitSelect := d.splitRows
-	if d.grouped(s.target) {
+	if s.bound.Records != nil {
 		if d.in.NoPartials {
-			keys := len(list(s.target, "group_expressions")) > 0 || text(s.target, "aggregate_handling") == "FORCE_AGGREGATES"
-			later := &deriver{in: d.in, virtual: d.virtual, columns: d.columns, natures: d.natures}
-			return &Derivation{Kind: PartialMerge, postponed: later, merging: merging{byKeys: keys}}, nil
+			later := &deriver{in: d.in, virtual: d.virtual, columns: d.columns}
+			return &Derivation{Kind: PartialMerge, postponed: later, merging: merging{byKeys: s.bound.Keys() > 0}}, nil
 		}
 		splitSelect = d.splitGroups
 	}

@@ -3,6 +3,7 @@ package derive
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
@@ -19,6 +20,7 @@ const (
 
 // way is a valid way to divide a SELECT.
 type way struct {
+	plan   *bound.Plan
 	top    top
 	choice bound.Choice
 	needed []int // see bound.Plan.Needed
@@ -36,37 +38,11 @@ const (
 	worthwhile = 0.9
 )
 
-// bind returns the bound plan of a query, in which the tables have the numbers of tablesBelow.
-func (s *spreader) bind(ctx context.Context, query node) (*bound.Plan, error) {
-	printed, err := printOver(ctx, s.q, query, func(i int, table node) string {
-		columns := s.relations[tableName(table)].Columns
-		values, names := make([]string, len(columns)), make([]any, len(columns))
-		for k, c := range columns {
-			values[k], names[k] = "CAST(NULL AS "+c.GetType()+")", c.GetName()
-		}
-		copy(names, list(table, "column_name_alias"))
-		table["column_name_alias"] = names
-		return bound.StandIn(i, values)
-	})
-	if err != nil {
-		return nil, err
-	}
-	rows, err := s.q.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", printed)
-	if err != nil {
-		return nil, refusal(err)
-	}
-	plan, err := bound.Read(rows[0][0], s.perBatch())
-	if err != nil {
-		return nil, unsplittable(err.Error())
-	}
-	return plan, nil
-}
-
 // ways returns the ways to divide a SELECT that are better than one batch, the cheapest first. For
 // one table that is every way, since windows and groups cost far more than a join. The error says why
 // there are no more.
 func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot error) {
-	plan, err := s.bind(ctx, query)
+	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
 		return nil, err
 	}
@@ -78,16 +54,17 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 	}
 	cannot = unsplittable("each batch would repeat most of the work")
 	alone, force := s.cost(tables, bytes, bound.Choice{}), s.fleet.Force
-	for t, part := range s.parts(query, plan) {
+	outer := plan.Select()
+	for t, part := range [...]*bound.Plan{noMerge: plan, mergeRows: outer.Rows, mergeGroups: outer.Records} { // what the batches run
 		if part == nil {
 			continue
 		}
-		if err := part.Check(bound.Choice{Tables: map[int][]int{slices.Index(bytes, slices.Max(bytes)): nil}}); err != nil {
+		if err := part.CheckSplit(slices.Index(bytes, slices.Max(bytes))); err != nil && !errors.Is(err, bound.ErrUnread) {
 			cannot = unsplittable(err.Error())
 		}
 		for _, c := range part.Choices(bytes) {
 			if cost := s.cost(tables, bytes, c); cost < worthwhile*alone || len(tables) == 1 || force != nil {
-				ways = append(ways, way{top(t), c, part.Needed(c), cost})
+				ways = append(ways, way{plan, top(t), c, part.Needed(c), cost})
 			}
 		}
 	}
@@ -97,22 +74,6 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 	}
 	return ways, cannot
 }
-
-// parts returns, for each top, the part of a SELECT's plan that the batches run; nil if the SELECT lacks
-// that top. A merge may repeat or unite expressions, so none of them may be volatile.
-func (s *spreader) parts(query node, plan *bound.Plan) (parts [mergeGroups + 1]*bound.Plan) {
-	parts[noMerge] = plan
-	own := []any{query["select_list"], query["group_expressions"], query["having"], query["modifiers"]}
-	if modifiers := nodes(query, "modifiers"); len(modifiers) > 0 && !anywhere(query["modifiers"], s.isVolatile) {
-		parts[mergeRows] = plan.Below(modifierOperators[kind(modifiers[0])])
-	}
-	if s.grouped(query) && !anywhere(own, s.isVolatile) {
-		parts[mergeGroups] = plan.Below(bound.Aggregate)
-	}
-	return parts
-}
-
-var modifierOperators = map[string]string{"DISTINCT_MODIFIER": bound.Distinct, "ORDER_MODIFIER": bound.Order, "LIMIT_MODIFIER": bound.Limit}
 
 // sizeOf estimates the bytes in some of a table's columns.
 func (r *Relation) sizeOf(columns []int) int64 {

@@ -1,8 +1,9 @@
 // Package derive splits a query over the table `input` into a partial query for each batch, a
-// query that combines neighbouring partials, and a final merge. It splits only the parse trees on
-// its allow-list; every other query runs as one batch, with a reason. For a cluster, Spread divides
-// joins, windows and merges too, into stages with exchanges. DuckDB parses and prints the SQL.
-// Nothing here reads data or decides how the input is cut.
+// query that combines neighbouring partials, and a final merge. For a cluster, Spread divides
+// joins, windows and merges too, into stages with exchanges. DuckDB's bound plan says what a query means
+// and where it may be split (package bound); the parse tree serves only to write the SQL. If what is
+// written has another plan, the query runs as one batch, with a reason. Nothing here reads data or
+// decides how the input is cut.
 //
 // The merge has the columns, types and values that DuckDB returns for the whole input. As with
 // DuckDB's threads, three things depend on the cut: the last digits of sums of floats, the choice
@@ -16,8 +17,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
 	"strings"
 	"unicode/utf8"
 
@@ -167,7 +166,6 @@ type deriver struct {
 	in      Table
 	virtual []*pb.Column // that the query names
 	columns []*pb.Column // the input's, and then the virtual ones
-	natures natures
 	// relations are the tables of a query that is being spread, by the lower-case names that it has for them.
 	relations map[string]*Relation
 }
@@ -219,9 +217,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if err := d.callClocks(ctx, queries[len(queries)-1].(node)); err != nil {
 		return nil, err
 	}
-	if d.natures, err = lookUp(ctx, d.q, queries); err != nil {
-		return nil, err
-	}
+	volatile := volatileCalls(queries)
 	ordered := anywhere(queries, func(n node) bool { return len(list(n, "orders")) > 0 })
 	condition, err := d.fileCondition(ctx, queries)
 	if err != nil {
@@ -237,7 +233,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 		return nil, err
 	}
 	out.BatchColumns, out.FileCondition, out.Traits, out.ordered = d.columns, condition, traits, ordered
-	out.PerBatch, out.PerMicroBatch = d.perBatch(), batches > 0
+	out.PerBatch, out.PerMicroBatch = volatile, batches > 0
 	return out, nil
 }
 
@@ -283,14 +279,3 @@ func asWritten(query string, result []*pb.Column, reason string) *Derivation {
 
 // inputView lets a query read its one batch as input.
 const inputView = "CREATE OR REPLACE TEMP VIEW input AS FROM batch"
-
-// perBatch returns the functions whose values differ from batch to batch.
-func (d *deriver) perBatch() []string {
-	var names []string
-	for _, name := range slices.Sorted(maps.Keys(d.natures)) {
-		if d.natures[name] == volatile {
-			names = append(names, name)
-		}
-	}
-	return names
-}

@@ -78,7 +78,7 @@ func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extrac
 	if len(extracts) == 0 {
 		return nil, nil
 	}
-	plan, err := s.bind(ctx, query)
+	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
 		return nil, err
 	}

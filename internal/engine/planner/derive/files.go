@@ -13,8 +13,8 @@ func (d *deriver) fileCondition(ctx context.Context, queries []any) (string, err
 		return "", nil
 	}
 	table := tables[0].node
-	at, err := selectOver(tables[0])
-	if err != nil || at.node["sample"] != nil || len(list(table, "column_name_alias")) > 0 {
+	at := filteringSelect(tables[0])
+	if at == nil || at.node["sample"] != nil || len(list(table, "column_name_alias")) > 0 {
 		return "", nil
 	}
 	var found []node
@@ -42,7 +42,7 @@ func (d *deriver) ofFile(e node, table string) node {
 			other = other || len(parts) != 1 || !d.isPerFile(parts[0])
 			return column(parts...), true
 		case "FUNCTION":
-			other = other || d.natures.of(n) != plain
+			other = other || isVolatile(n)
 		case "SUBQUERY", "LAMBDA", "STAR":
 			other = true
 		}

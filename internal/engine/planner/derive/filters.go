@@ -34,11 +34,31 @@ func (s *spreader) takeFilters(table *place) (conditions []node) {
 		slices.Contains(matchedJoins[table.key], text(join, "join_type")) {
 		take(join, "condition")
 	}
-	if _, err := selectOver(table); err == nil {
+	if filteringSelect(table) != nil {
 		take(at.parent.node, "where_clause")
 	}
 	return conditions
 }
+
+// filteringSelect returns the SELECT whose WHERE may be applied to a table before its joins; nil if there is none.
+func filteringSelect(table *place) *place {
+	at := table
+	for at.node["sample"] == nil && keepsRows(at.parent.node, at.key) {
+		at = at.parent
+	}
+	if at.node["sample"] != nil || at.key != "from_table" {
+		return nil
+	}
+	return at.parent
+}
+
+// keepsRows reports whether a join treats each row of one side separately, and never makes its columns NULL.
+func keepsRows(join node, side string) bool {
+	return kind(join) == "JOIN" && slices.Contains([]string{"REGULAR", "CROSS", "NATURAL"}, text(join, "ref_type")) &&
+		slices.Contains(keepingJoins[side], text(join, "join_type"))
+}
+
+var keepingJoins = map[string][]string{"left": {"INNER", "LEFT", "SEMI", "ANTI"}, "right": {"INNER", "RIGHT"}}
 
 // matchedJoins are the types of joins that ignore the rows of a side that have no match.
 var matchedJoins = map[string][]string{"left": {"INNER", "RIGHT"}, "right": {"INNER", "LEFT", "SEMI", "ANTI"}}
@@ -55,7 +75,7 @@ func (s *spreader) readsOnly(condition, table, from node) bool {
 			own := len(parts) == 1 && !shared || len(parts) == 2 && sameName(parts[0], alias(table))
 			return !own || !hasColumn(columns, parts[len(parts)-1])
 		}
-		return s.isVolatile(n)
+		return isVolatile(n)
 	}
 	return anywhere(condition, isClass("COLUMN_REF")) && !anywhere(condition, other)
 }

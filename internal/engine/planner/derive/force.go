@@ -27,7 +27,7 @@ func (f *Force) begin() {
 
 // skip drops the ways before the first new one. It drops none if all have run.
 func (f *Force) skip(ctx context.Context, q Querier, query node, ways []way) []way {
-	text, _ := printOne(ctx, q, query) // bind has printed the query before
+	text, _ := printOne(ctx, q, query) // boundPlan has printed the query before
 	text = tableNumbers.ReplaceAllString(text, "")
 	if f.ran == nil {
 		f.ran = map[string]bool{}

@@ -1,13 +1,22 @@
 package derive
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
+
+// A SELECT that aggregates is split in three steps:
+//
+//  1. Its keys and aggregates are cut out of the parse tree, and the rest is written over them.
+//  2. Both parts are put together again, and must have the plan of the user's query (confirm). So a
+//     mistake in step 1 costs the split, and never the answer.
+//  3. Each aggregate is taken apart (aggregates.go), and the queries are written (stages.go).
 
 // grouping is the state of splitting a SELECT that aggregates.
 type grouping struct {
@@ -17,64 +26,48 @@ type grouping struct {
 
 	keys       []node         // the expressions that it groups by
 	keyed      map[string]int // indexes in keys, by canonical text
-	byAll      bool           // the keys come from GROUP BY ALL
 	aggregates []*aggregate   // each once
 	found      map[string]int // indexes in aggregates, by canonical text
 
 	parts    parts
 	distinct *aggregate // whose argument's distinct values the partials carry; may be nil
 
-	// Partials group by all keys, and only the merge has these.
-	sets      []string // the grouping sets; nil for a plain GROUP BY
-	groupings []string // the names of the calls of GROUPING
-	merged    []string // those calls, and the aggregates of distinct values
+	// Partials group by all keys, and only the merge has these. The numbers are indexes in keys.
+	sets      [][]int  // the grouping sets; nil for a plain GROUP BY
+	groupings [][]int  // the arguments of each call of GROUPING
+	merged    []string // the aggregates of distinct values
 }
 
-// newGrouping starts to split a SELECT that aggregates. It refuses correlated subqueries.
+// newGrouping finds the keys of a SELECT that aggregates.
 func (d *deriver) newGrouping(ctx context.Context, s *spot) (*grouping, error) {
 	n, base := s.alone(), d.columns
-	var subqueries []node
-	walkHere([]any{n["select_list"], n["having"], n["modifiers"]}, func(e node) bool {
-		if class(e) == "SUBQUERY" {
-			subqueries = append(subqueries, child(child(e, "subquery"), "node"))
-		}
-		return true
-	})
-	for _, query := range subqueries {
-		if _, err := d.describe(ctx, prependWith(query, withQueries(n)), d.columns); err != nil {
-			return nil, unsplittable("a subquery refers to the outer query")
-		}
-	}
 	if from := child(n, "from_table"); !isData(from) || len(list(from, "column_name_alias")) > 0 {
 		var err error
 		if base, err = d.describe(ctx, prependWith(selectNode([]any{star()}, from), withQueries(n)), d.columns); err != nil {
 			return nil, unsplittable("its FROM can't stand alone")
 		}
 	}
-	return &grouping{
+	g := &grouping{
 		deriver: d, scope: newScope(s.target, base), spot: s,
 		keyed: map[string]int{}, found: map[string]int{}, parts: parts{seen: map[string]*part{}},
-	}, nil
+	}
+	g.findKeys()
+	return g, nil
 }
 
 // splitGroups splits a SELECT that aggregates.
 func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column) (*Derivation, error) {
-	if err := d.checkGroups(s.target); err != nil {
+	m, err := s.bound.Modifiers()
+	if err := cmp.Or(because(err), d.checkGroups(s, len(results))); err != nil {
 		return nil, err
 	}
 	g, err := d.newGrouping(ctx, s)
 	if err != nil {
 		return nil, err
 	}
-	if len(g.items) != len(results) {
-		return nil, unsplittable("it selects aggregates without listing its other columns")
-	}
-	if _, err := readModifiers(s.target); err != nil {
+	top := g.rewriteSelect(results, m.Orders)
+	if err := g.confirm(ctx, top); err != nil {
 		return nil, err
-	}
-	top := g.rewriteSelect(results)
-	if g.failed != nil {
-		return nil, g.failed
 	}
 	if err := g.takeAllApart(ctx); err != nil {
 		return nil, err
@@ -82,116 +75,136 @@ func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column
 	return g.queries(ctx, top)
 }
 
-// checkGroups returns why a SELECT that aggregates can't be split; nil if it can.
-func (d *deriver) checkGroups(n node) error {
-	switch {
-	case hasSets(n) && d.in.Endless:
+// checkGroups returns why a SELECT that aggregates can't be split; nil if it may be.
+func (d *deriver) checkGroups(s *spot, columns int) error {
+	switch n := s.target; {
+	case d.in.Endless && s.bound.HasSets():
 		return unsplittable("grouping sets need all records at once")
-	case contains(n["select_list"], isClass("STAR")) || contains(n["having"], isClass("STAR")):
+	case d.in.Endless && s.bound.Windows:
+		return unsplittable("a window function needs all records at once")
+	case len(list(n, "select_list")) != columns || contains([]any{n["select_list"], n["having"]}, isClass("STAR")):
 		return unsplittable("it selects aggregates without listing its other columns")
-	case contains([]any{n["select_list"], n["group_expressions"], n["having"]}, isClass("COLLATE")):
-		return unsplittable("a collation can't be carried from batch to batch")
 	}
-	return nil
+	return because(s.bound.CheckGroups())
 }
 
-// hasSets reports whether a SELECT has ROLLUP, CUBE or GROUPING SETS.
-func hasSets(n node) bool {
-	sets := list(n, "group_sets")
-	return len(sets) > 1 || len(sets) == 1 && len(sets[0].([]any)) != len(list(n, "group_expressions"))
-}
-
-// rewriteSelect collects the keys and aggregates, and returns the SELECT over them, without a FROM.
-func (g *grouping) rewriteSelect(results []*pb.Column) node {
-	g.findKeys()
+// rewriteSelect collects the aggregates, and returns the SELECT over them and the keys, without a FROM.
+func (g *grouping) rewriteSelect(results []*pb.Column, orders []bound.SortKey) node {
 	items := make([]any, len(g.items))
 	for i := range items {
 		items[i] = aliased(g.overGroups(g.item(i)), results[i].GetName())
 	}
-	top := selectNode(items, nil)
-	if having := child(g.spot.target, "having"); having != nil {
-		top["where_clause"] = g.having(having)
+	top, target := selectNode(items, nil), g.spot.target
+	if having := child(target, "having"); having != nil {
+		top["where_clause"] = g.overGroups(g.resolve(g.withItems(having)))
 	}
-	top["cte_map"], top["modifiers"] = g.spot.target["cte_map"], g.modifiers()
+	if qualify := child(target, "qualify"); qualify != nil {
+		top["qualify"] = g.overGroups(g.resolve(qualify))
+	}
+	top["cte_map"], top["modifiers"] = target["cte_map"], copyValue(target["modifiers"])
+	for _, m := range nodes(top, "modifiers") {
+		if terms := nodes(m, "orders"); len(terms) > 0 {
+			m["orders"] = g.orders(terms, orders)
+		}
+	}
 	return top
 }
 
-// findKeys resolves the terms of GROUP BY.
+// confirm returns an unsplittable unless the SELECT over the keys and aggregates has the plan of the target.
+func (g *grouping) confirm(ctx context.Context, top node) error {
+	whole, inner := copyOf(top), g.unsplit()
+	whole["cte_map"], inner["cte_map"] = inner["cte_map"], node{"map": []any{}}
+	whole["from_table"] = subqueryRef(inner, "merged")
+	// Two keys of the tree that are one in the plan would be told apart by the merge's grouping sets.
+	sameKeys := g.sets == nil || len(g.keys) == g.spot.bound.Keys()
+	if plan, err := g.boundPlan(ctx, whole); err == nil && sameKeys && plan.Same(g.spot.plan) {
+		return nil
+	} else if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	for _, name := range g.spot.bound.Aggregates() {
+		if !slices.ContainsFunc(g.aggregates, func(a *aggregate) bool { return a.name == name }) {
+			return unsplittable(name + " is called through a macro, a subquery or another name, and so can't be computed in parts")
+		}
+	}
+	return unsplittable("its keys and aggregates can't be separated from the rest without changing its meaning")
+}
+
+// unsplit returns a query for the keys and aggregates over all records, with the names that the merge gives them.
+func (g *grouping) unsplit() node {
+	items, terms := g.namedKeys(), []any{}
+	for i := range g.keys {
+		terms = append(terms, integer(i+1))
+	}
+	for i, a := range g.aggregates {
+		items = append(items, aliased(copyOf(a.node), aggregateName(i)))
+	}
+	for i, keys := range g.groupings {
+		var arguments []any
+		for _, key := range keys {
+			arguments = append(arguments, aliased(copyOf(g.keys[key]), ""))
+		}
+		items = append(items, node{"class": "OPERATOR", "type": "GROUPING_FUNCTION", "alias": groupingName(i), "children": arguments})
+	}
+	query, sets := g.selecting(append(items, aliased(call("count_star"), "__n"))), g.sets
+	if sets == nil && len(terms) > 0 {
+		sets = [][]int{make([]int, len(terms))}
+		for i := range terms {
+			sets[0][i] = i
+		}
+	}
+	query["group_expressions"], query["group_sets"] = terms, listOf(sets)
+	return query
+}
+
+// namedKeys returns copies of the keys as items of a SELECT.
+func (g *grouping) namedKeys() (items []node) {
+	for i, key := range g.keys {
+		items = append(items, aliased(copyOf(key), keyName(i)))
+	}
+	return items
+}
+
+// groupsByAll reports whether a SELECT has GROUP BY ALL.
+func groupsByAll(n node) bool { return text(n, "aggregate_handling") == "FORCE_AGGREGATES" }
+
+// findKeys writes the keys as expressions over the FROM.
 func (g *grouping) findKeys() {
-	if g.byAll = text(g.spot.target, "aggregate_handling") == "FORCE_AGGREGATES"; g.byAll {
-		g.groupByAll()
+	if groupsByAll(g.spot.target) {
+		for i := range g.items {
+			if g.spot.bound.IsKey(i) {
+				g.addKey(g.item(i))
+			}
+		}
 		return
 	}
-	terms := nodes(g.spot.target, "group_expressions")
-	for _, e := range terms {
-		g.addKey(g.key(e))
+	var keys []int // for each term
+	for _, e := range nodes(g.spot.target, "group_expressions") {
+		if n := number(child(e, "value")["value"]); class(e) == "CONSTANT" && n >= 1 && n <= len(g.items) {
+			keys = append(keys, g.addKey(g.item(n-1)))
+		} else {
+			keys = append(keys, g.addKey(g.resolve(e)))
+		}
 	}
-	if !hasSets(g.spot.target) {
+	if !g.spot.bound.HasSets() {
 		return
 	}
-	twin := func(n node) bool { // as k and a.k after USING (k)
-		parts := names(n)
-		return len(parts) > 1 && anywhere(listOf(g.keys), func(other node) bool { return plainName(other) == fold(parts[len(parts)-1]) })
-	}
-	if len(g.keys) != len(terms) || anywhere(listOf(g.keys), twin) {
-		g.fail("its grouping sets name a key in several ways")
-	}
-	for _, set := range elements[[]any](g.spot.target, "group_sets") {
-		var keys []string
-		for _, index := range set {
-			keys = append(keys, quote(keyName(number(index))))
+	for _, terms := range elements[[]any](g.spot.target, "group_sets") {
+		set := []int{}
+		for _, term := range terms {
+			set = append(set, keys[number(term)])
 		}
-		g.sets = append(g.sets, "("+strings.Join(keys, ", ")+")")
+		g.sets = append(g.sets, set)
 	}
 }
 
-// addGrouping returns the name of the merge's column for a call of GROUPING.
-func (g *grouping) addGrouping(call node) string {
-	var keys []string
-	for _, e := range nodes(call, "children") {
-		key, isKey := g.keyed[canonical(e)]
-		if keys = append(keys, quote(keyName(key))); !isKey {
-			g.fail("an argument of GROUPING is not understood")
-		}
-	}
-	name := fmt.Sprintf("__g%d", len(g.groupings))
-	g.groupings = append(g.groupings, name)
-	g.merged = append(g.merged, fmt.Sprintf("GROUPING(%s) AS %s", strings.Join(keys, ", "), name))
-	return name
-}
-
-// groupByAll groups by all items that read a column and have no aggregate.
-func (g *grouping) groupByAll() {
-	aggregates := false
-	for i := range g.items {
-		switch e := g.item(i); {
-		case contains(e, g.natures.isAggregate):
-			aggregates = true
-		case contains(e, isClass("COLUMN_REF")):
-			g.addKey(e)
-		}
-	}
-	if len(g.keys) == 0 && !aggregates {
-		g.fail("GROUP BY ALL finds nothing to group by")
-	}
-}
-
-// key resolves one term of GROUP BY: an item's number, a column, an item's name, or an expression.
-func (g *grouping) key(e node) node {
-	if n, err := constant(e); err == nil && n >= 1 && int(n) <= len(g.items) {
-		return g.item(int(n) - 1)
-	}
-	return g.resolve(e)
-}
-
-func (g *grouping) addKey(e node) {
-	if contains(e, isUnnest) || contains(e, g.natures.isAggregate) || contains(e, isClass("SUBQUERY")) {
-		g.fail("its GROUP BY can't be analyzed")
-	}
+// addKey returns the index of a key, which it adds if it is new.
+func (g *grouping) addKey(e node) int {
 	name := canonical(e)
 	if _, known := g.keyed[name]; !known {
 		g.keyed[name], g.keys = len(g.keys), append(g.keys, e)
 	}
+	return g.keyed[name]
 }
 
 // overGroups rewrites a resolved expression into one over keys and aggregates.
@@ -203,20 +216,14 @@ func (g *grouping) overGroups(e node) node {
 		switch key, isKey := g.keyed[canonical(n)]; {
 		case isKey:
 			n = aliased(column(keyName(key)), n["alias"])
-		case g.natures.isAggregate(n):
+		case g.isAggregate(n):
 			n = aliased(column(aggregateName(g.addAggregate(n))), n["alias"])
+		case kind(n) == "GROUPING_FUNCTION" && g.sets != nil:
+			n = aliased(column(groupingName(g.addGrouping(n))), n["alias"])
 		case class(n) == "SUBQUERY":
 			if operand := child(n, "child"); operand != nil {
 				n["child"] = g.overGroups(operand)
 			}
-		case class(n) == "COLUMN_REF":
-			g.fail(unsplittable("a column is neither grouped nor aggregated: " + strings.Join(names(n), ".")))
-		case slices.Contains([]string{"LAMBDA", "STAR", "POSITIONAL_REFERENCE", "COLLATE"}, class(n)), class(n) == "WINDOW" && g.byAll:
-			g.fail("an expression over its aggregates is not understood")
-		case kind(n) == "GROUPING_FUNCTION" && g.sets == nil:
-			g.fail("it calls GROUPING without grouping sets")
-		case kind(n) == "GROUPING_FUNCTION":
-			n = aliased(column(g.addGrouping(n)), n["alias"])
 		default:
 			return n, false
 		}
@@ -228,19 +235,23 @@ func keyName(i int) string { return fmt.Sprintf("__k%d", i) }
 
 func aggregateName(i int) string { return fmt.Sprintf("__a%d", i) }
 
-// addAggregate returns the index of an aggregate, which it adds if it is new.
+func groupingName(i int) string { return fmt.Sprintf("__g%d", i) }
+
+// synonyms are the aggregates with several names. The plan has only one name for equal calls.
+var synonyms = strings.Fields(`count count_if countif avg mean fsum kahan_sum sumkahan var_samp variance stddev stddev_samp
+	arg_min argmin min_by arg_max argmax max_by`)
+
+// isAggregate reports whether n calls one of the aggregates in the plan.
+func (g *grouping) isAggregate(n node) bool {
+	name := functionName(n)
+	return class(n) == "FUNCTION" && (slices.Contains(synonyms, name) || slices.Contains(g.spot.bound.Aggregates(), name))
+}
+
+// addAggregate returns the index of an aggregate, which it adds if it is new. It keeps only those parts of the
+// call that the partials will have.
 func (g *grouping) addAggregate(n node) int {
-	a := &aggregate{node: aliased(copyOf(n), ""), name: functionName(n)}
-	switch {
-	case len(nodes(child(n, "order_bys"), "orders")) > 0:
-		g.fail(unsplittable(a.name + " depends on the order of all records"))
-	case n["export_state"] == true:
-		g.fail("the state of an aggregate can't be carried from batch to batch")
-	case text(n, "schema") != "" && text(n, "schema") != "main", text(n, "catalog") != "":
-		g.fail("it names an aggregate by its schema")
-	case idempotent[a.name]:
-		a.node["distinct"] = false
-	}
+	a := &aggregate{node: call(functionName(n), copyValue(list(n, "children")).([]any)...), name: functionName(n)}
+	a.node["distinct"], a.node["filter"] = n["distinct"], copyValue(n["filter"])
 	same := canonical(a.node)
 	if _, known := g.found[same]; !known {
 		g.found[same], g.aggregates = len(g.aggregates), append(g.aggregates, a)
@@ -248,25 +259,48 @@ func (g *grouping) addAggregate(n node) int {
 	return g.found[same]
 }
 
-// having rewrites HAVING. A name there means a key first, and then an item. GROUP BY ALL reverses that
-// order, and also groups by the columns of such an item.
-func (g *grouping) having(e node) node {
-	e = rewriteNode(copyOf(e), func(n node) (node, bool) {
-		name := plainName(n)
-		if name == "" {
-			return n, class(n) == "SUBQUERY" || g.natures.isAggregate(n)
+// addGrouping adds a call of GROUPING, and returns its index.
+func (g *grouping) addGrouping(call node) int {
+	var keys []int
+	for _, e := range nodes(call, "children") {
+		keys = append(keys, g.addKey(e))
+	}
+	g.groupings = append(g.groupings, keys)
+	return len(g.groupings) - 1
+}
+
+// withItems returns a copy of HAVING with the items in place of their names. Outside of aggregates, such a
+// name hides a column that is no key.
+func (g *grouping) withItems(having node) node {
+	return rewriteNode(copyOf(having), func(n node) (node, bool) {
+		i, named := g.aliases[plainName(n)]
+		if !named {
+			return n, class(n) == "SUBQUERY" || g.isAggregate(n)
 		}
-		if _, isKey := g.keyed[canonical(n)]; isKey && !g.byAll {
+		if _, isKey := g.keyed[canonical(n)]; isKey && !groupsByAll(g.spot.target) {
 			return n, true
-		}
-		i := g.itemNamed(name)
-		if i < 0 {
-			return n, true
-		}
-		if g.byAll && class(g.items[i]) != "COLUMN_REF" && !contains(g.items[i], g.natures.isAggregate) {
-			g.fail(unsplittable("GROUP BY ALL takes " + name + " in HAVING for another group"))
 		}
 		return g.item(i), true
 	})
-	return g.overGroups(g.resolve(e))
+}
+
+// orders writes the plan's sort keys: a column of the answer by its number, and any other key as the user's term.
+func (g *grouping) orders(terms []node, keys []bound.SortKey) (orders []any) {
+	for i, key := range keys {
+		e := integer(key.Column + 1)
+		if key.Column < 0 && i < len(terms) {
+			e = g.overGroups(g.resolve(child(terms[i], "expression")))
+		} else if key.Collation != "" {
+			e = node{"class": "COLLATE", "type": "COLLATE", "alias": "", "child": e, "collation": key.Collation}
+		}
+		term := node{"type": "ORDER_DEFAULT", "null_order": "ORDER_DEFAULT", "expression": e}
+		if key.Descending {
+			term["type"] = "DESCENDING"
+		}
+		if key.NullsFirst {
+			term["null_order"] = "NULLS FIRST"
+		}
+		orders = append(orders, term)
+	}
+	return orders
 }

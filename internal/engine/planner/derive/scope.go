@@ -1,24 +1,21 @@
 package derive
 
 import (
-	"cmp"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// scope resolves the names in a SELECT: to columns of its FROM, or to items of its select list.
+// scope writes the expressions of a SELECT over its FROM alone, and equal ones alike. It decides nothing: what it
+// writes is confirmed against the bound plan.
 type scope struct {
 	// base has the column names of the FROM, in lower case.
 	base map[string]bool
 	// tables are the names of the FROM's tables. Shared are the columns that several of them may have.
 	tables, shared map[string]bool
-	// items is the select list. Aliases has their indexes by lower-case alias; -1 for a repeated one.
+	// items is the select list. Aliases has their indexes by lower-case alias.
 	items   []node
 	aliases map[string]int
-	// failed is the first reason why the SELECT can't be split. Rewriting goes on after it, but its
-	// result is void.
-	failed error
 }
 
 func newScope(n node, base []*pb.Column) *scope {
@@ -31,11 +28,7 @@ func newScope(n node, base []*pb.Column) *scope {
 		s.addTables(from)
 	}
 	for i, item := range s.items {
-		name := lower(item, "alias")
-		if _, twice := s.aliases[name]; twice {
-			i = -1
-		}
-		if name != "" {
+		if name := lower(item, "alias"); name != "" {
 			s.aliases[name] = i
 		}
 	}
@@ -62,20 +55,6 @@ func plainName(n node) string {
 		return fold(parts[0])
 	}
 	return ""
-}
-
-func (s *scope) fail(reason unsplittable) { s.failed = cmp.Or(s.failed, error(reason)) }
-
-// itemNamed returns the index of the item with an alias; -1 if there is none.
-func (s *scope) itemNamed(name string) int {
-	i, ok := s.aliases[name]
-	if !ok {
-		return -1
-	}
-	if i < 0 {
-		s.fail(unsplittable("several of its columns are named " + name))
-	}
-	return i
 }
 
 // resolve returns a copy of e in which aliases are replaced by their items, and columns have no table
@@ -133,7 +112,7 @@ func (s *scope) reference(n node, visible int, hidden []string) node {
 	switch first := fold(parts[0]); {
 	case slices.Contains(hidden, first) || s.base[first]:
 	case len(parts) == 1:
-		if i := s.itemNamed(first); i >= 0 && i < visible {
+		if i, named := s.aliases[first]; named && i < visible {
 			return aliased(s.item(i), n["alias"])
 		}
 	case s.tables[first] && s.base[fold(parts[1])] && !s.shared[fold(parts[1])]:

@@ -14,11 +14,6 @@ type sortTerm struct {
 	descending, nullsFirst bool
 }
 
-// newSortTerm returns a term with the direction of one in a parse tree.
-func newSortTerm(column, collation string, order node) sortTerm {
-	return sortTerm{column, collation, kind(order) == "DESCENDING", text(order, "null_order") == "NULLS FIRST"}
-}
-
 // printTerms returns terms as SQL.
 func printTerms(terms []sortTerm) string {
 	texts := make([]string, len(terms))

@@ -2,142 +2,162 @@ package derive
 
 import (
 	"cmp"
+	"context"
 	"maps"
 	"reflect"
 	"slices"
+
+	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
-// spot is the SELECT that is split: the outermost one whose FROM treats each row of input separately.
+// spot is the SELECT that is split into a partial and a merge.
 type spot struct {
 	target node
 	// outside are the WITH queries around the target that it needs, in order.
 	outside []node
 	// absorbed are the WITH queries that went into the target.
-	absorbed map[string]bool
+	absorbed []string
 	// root means that the target is the whole query.
 	root bool
+	// plan is the bound plan of the target alone, and bound the target in it.
+	plan  *bound.Plan
+	bound *bound.Select
 }
 
-// unsplittable is the reason why a query runs as one batch.
-type unsplittable string
-
-func (u unsplittable) Error() string { return string(u) }
+// rootSpot returns the spot of a whole query.
+func rootSpot(query node, plan *bound.Plan) *spot {
+	return &spot{target: query, root: true, plan: plan, bound: plan.Select()}
+}
 
 // errMisplaced is for input in a recursive query, or outside a FROM.
 const errMisplaced = unsplittable("input is read in a place that is not understood")
 
-// findSpot finds the SELECT to split. It starts at input, and climbs through the subqueries and WITH
-// queries that only filter and project.
-func (d *deriver) findSpot(root node) (*spot, error) {
+// findSpot finds the SELECT to split: the first one around input that does more than treat each row separately,
+// or else the last one that is reached through subqueries in FROM and WITH queries. Plan is that of the whole
+// query; nil if it is not understood.
+func (d *deriver) findSpot(ctx context.Context, root node, plan *bound.Plan) (*spot, error) {
+	from := find(root, isData)[0]
+	if err := checkPlace(root, from); err != nil {
+		return nil, err
+	}
+	var with *spot // the WITH query that from reads; nil for a table or a subquery
+	var absorbed []string
+	for {
+		at := selectOf(from)
+		if at == nil {
+			return nil, errMisplaced
+		}
+		s := &spot{target: at.node, outside: neededBy(at), absorbed: absorbed, root: at.parent == nil}
+		rowwise, err := d.bindSpot(ctx, s, plan)
+		if s.plan != nil && !rowwise {
+			if err != nil && with != nil && !s.bound.Windows {
+				return with, nil // the batches can at least filter
+			}
+			return s, err
+		}
+		var name string
+		if from, name = readerOf(root, at); from == nil {
+			return s, err
+		}
+		if with = nil; name != "" {
+			absorbed = append(slices.Clip(absorbed), name)
+			if err == nil {
+				with = s
+			}
+		}
+	}
+}
+
+// checkPlace returns why no part of a query can be cut out as SQL of its own; nil if one can.
+func checkPlace(root node, input *place) error {
 	ctes := cteNames(root)
 	for _, name := range slices.Sorted(maps.Keys(ctes)) {
 		if ctes[name] > 1 {
-			return nil, unsplittable("two WITH queries are named " + name)
+			return unsplittable("two WITH queries are named " + name)
 		}
 	}
-	from, s := find(root, isData)[0], &spot{absorbed: map[string]bool{}}
-	if from.within("SHOW_REF") {
-		return nil, unsplittable("SUMMARIZE needs all records at once")
-	}
-	for from != nil {
-		if from.within("RECURSIVE_CTE_NODE") {
-			return nil, errMisplaced
-		}
-		at, err := selectOver(from)
-		if err != nil {
-			return nil, err
-		}
-		s.target, s.root, from = at.node, at.parent == nil, nil
-		if d.rowwise(at.node) && at.key == "node" {
-			from = s.climb(root, at.parent)
-		}
-	}
-	s.outside = s.needed(root)
-	return s, nil
-}
-
-// selectOver returns the SELECT whose FROM has a table or a subquery. It fails unless that FROM
-// treats each of its rows separately.
-func selectOver(table *place) (*place, error) {
-	var outermost error
-	for at, side := table, ""; at.parent != nil; at, side = at.parent, at.key {
-		outermost = cmp.Or(checkRelation(at.node, side), outermost)
-		if kind(at.parent.node) == "SELECT_NODE" {
-			if at.key != "from_table" {
-				break
-			}
-			return at.parent, outermost
-		}
-	}
-	return nil, errMisplaced
-}
-
-// checkRelation checks that a part of a FROM treats each row of one side separately. The side is
-// empty for the table itself.
-func checkRelation(n node, side string) error {
 	switch {
-	case n["sample"] != nil:
-		return unsplittable("a sample is drawn from all records at once")
-	case side == "":
-		return nil
-	case kind(n) != "JOIN":
-		return unsplittable("input is read through " + lower(n, "type"))
-	case !slices.Contains([]string{"REGULAR", "CROSS", "NATURAL"}, text(n, "ref_type")):
-		return unsplittable("a join that looks at the order of the rows needs all records at once")
-	case !slices.Contains(rowwiseJoins[side], text(n, "join_type")) && text(n, "join_type") != "INNER":
-		return unsplittable("a join that keeps rows of the other side needs all records at once")
+	case input.within("SHOW_REF"):
+		return unsplittable("SUMMARIZE needs all records at once")
+	case input.within("RECURSIVE_CTE_NODE"):
+		return errMisplaced
 	}
 	return nil
 }
 
-// rowwiseJoins are the types of joins that treat the rows of only one side separately.
-var rowwiseJoins = map[string][]string{"left": {"LEFT", "SEMI", "ANTI"}, "right": {"RIGHT"}}
-
-// climb returns the place in a FROM that reads a statement: its subquery, or the only use of its WITH
-// query. It returns nil if there is no such place.
-func (s *spot) climb(root node, statement *place) *place {
-	holder := statement.parent
-	if kind(holder.node) == "SUBQUERY" && class(holder.node) == "" {
-		return holder
+// bindSpot sets a spot's plan, unless the target can't stand alone. It reports whether the target treats each
+// row of input separately. The error says why the target can't be split.
+func (d *deriver) bindSpot(ctx context.Context, s *spot, whole *bound.Plan) (rowwise bool, err error) {
+	alone, plan := s.alone(), whole
+	if !s.root || whole == nil {
+		if plan, err = d.boundPlan(ctx, alone); plan == nil && !s.root {
+			return false, cmp.Or(ctx.Err(), error(unsplittable("its SELECT over input can't stand alone")))
+		} else if err != nil {
+			return false, err
+		}
 	}
-	if statement.key != "query" {
-		return nil
-	}
-	name := lower(holder.parent.node, "key")
-	readers := find(root, func(n node) bool { return isTable(n) && tableName(n) == name })
-	if len(readers) != 1 {
-		return nil
-	}
-	if _, err := selectOver(readers[0]); err != nil {
-		return nil
-	}
-	s.absorbed[name] = true
-	return readers[0]
+	s.plan, s.bound = plan, plan.Select()
+	batches := cmp.Or(s.bound.Records, s.bound.Rows, plan) // the part that each batch would run
+	err = because(batches.CheckSplit(inputNumber(alone)))
+	return err == nil && batches == plan, err
 }
 
-// needed returns the outer WITH queries that the target reads, in order.
-func (s *spot) needed(root node) []node {
-	var entries []node
-	walk(root, func(n node) bool {
-		if sameNode(n, s.target) {
-			return false
-		}
-		entries = append(entries, withQueries(n)...)
-		return true
-	})
-	unread := map[string]node{}
-	for _, e := range entries {
-		unread[lower(e, "key")] = e
-	}
-	for queue := []node{s.target}; len(queue) > 0; queue = queue[1:] {
-		for n := range objects(queue[0]) {
-			if e := unread[tableName(n)]; isTable(n) && e != nil {
-				queue = append(queue, e)
-				delete(unread, tableName(n))
+// selectOf returns the SELECT whose FROM has a table or a subquery; nil if there is none.
+func selectOf(table *place) *place {
+	for at := table; at.parent != nil; at = at.parent {
+		if kind(at.parent.node) == "SELECT_NODE" {
+			if at.key != "from_table" {
+				return nil
 			}
+			return at.parent
 		}
 	}
-	return slices.DeleteFunc(entries, func(e node) bool { return unread[lower(e, "key")] != nil })
+	return nil
+}
+
+// readerOf returns the place in a FROM that reads a SELECT: its subquery, or the only use of its WITH query,
+// with that query's name. It returns nil if there is no such place.
+func readerOf(root node, query *place) (reader *place, with string) {
+	if query.key != "node" {
+		return nil, ""
+	}
+	statement := query.parent
+	if holder := statement.parent; kind(holder.node) == "SUBQUERY" && class(holder.node) == "" {
+		return holder, ""
+	} else if statement.key != "query" {
+		return nil, ""
+	}
+	name := lower(statement.parent.parent.node, "key")
+	readers := find(root, func(n node) bool { return isTable(n) && tableName(n) == name })
+	if len(readers) != 1 || selectOf(readers[0]) == nil {
+		return nil, ""
+	}
+	return readers[0], name
+}
+
+// neededBy returns the outer WITH queries that a query reads, in order.
+func neededBy(query *place) []node {
+	var entries []node // in its scope
+	var inside node    // the latest WITH query on the way up, which sees only the earlier ones
+	for at := query.parent; at != nil; at = at.parent {
+		if at.key == "map" {
+			inside = at.node
+		}
+		own := withQueries(at.node)
+		if i := slices.IndexFunc(own, func(e node) bool { return sameNode(e, inside) }); i >= 0 {
+			own = own[:i]
+		}
+		entries = append(own, entries...)
+	}
+	readers := []any{query.node}
+	for _, e := range slices.Backward(entries) {
+		if anywhere(readers, func(n node) bool { return isTable(n) && tableName(n) == lower(e, "key") }) {
+			readers = append(readers, e)
+		}
+	}
+	return slices.DeleteFunc(entries, func(e node) bool {
+		return !slices.ContainsFunc(readers, func(r any) bool { return sameNode(r.(node), e) })
+	})
 }
 
 // sameNode reports whether a and b are the same object.
@@ -152,7 +172,7 @@ func (s *spot) alone() node { return prependWith(copyOf(s.target), s.outside) }
 func (s *spot) forget(root node) {
 	for n := range objects(root) {
 		if ctes := child(n, "cte_map"); ctes != nil {
-			ctes["map"] = slices.DeleteFunc(list(ctes, "map"), func(e any) bool { return s.absorbed[lower(e.(node), "key")] })
+			ctes["map"] = slices.DeleteFunc(list(ctes, "map"), func(e any) bool { return slices.Contains(s.absorbed, lower(e.(node), "key")) })
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
 // A query is spread from the inside out:
@@ -81,10 +82,11 @@ func (s *spreader) whole(ctx context.Context, of *Derivation, tables []*Relation
 	if err != nil {
 		return nil, err
 	}
-	if s.natures, err = lookUp(ctx, s.q, root); err != nil {
+	plan, err := (&deriver{q: s.q, columns: of.BatchColumns}).boundPlan(ctx, root)
+	if plan == nil {
 		return nil, err
 	}
-	if err := s.checkSpread(root); err != nil {
+	if err := checkSpread(root, plan); err != nil {
 		return nil, err
 	}
 	input := s.fleet.Prefix + "input"
@@ -113,16 +115,14 @@ func (s *spreader) whole(ctx context.Context, of *Derivation, tables []*Relation
 const maxInlined = 300
 
 // checkSpread returns why a query must stay as it is written; nil if it can be spread.
-func (s *spreader) checkSpread(root node) error {
+func checkSpread(root node, plan *bound.Plan) error {
 	switch {
 	case anywhere(root, func(n node) bool { return kind(n) == "RECURSIVE_CTE_NODE" }):
 		return unsplittable("a recursive query needs all records at once")
 	case anywhere(root, func(n node) bool { return kind(n) == "SHOW_REF" }):
 		return unsplittable("SUMMARIZE needs all records at once")
-	case anywhere(root, isClass("COLLATE")):
-		return unsplittable("a collation can't be carried from batch to batch")
-	case anywhere(root, s.natures.isOpaque):
-		return unsplittable("it calls a function that hides an aggregate")
+	case plan.HasCollation():
+		return because(bound.ErrCollation)
 	case expandedReads(root, map[string]float64{}) > maxInlined:
 		return unsplittable(fmt.Sprintf("it reads tables in more than %d places", maxInlined))
 	}
@@ -187,11 +187,9 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 	}
 	split := s.splitRows
 	if w.top == mergeGroups {
-		if split, err = s.splitGroups, s.checkSelect(query); err != nil {
-			return nil, err
-		}
+		split = s.splitGroups
 	}
-	parts, err := split(ctx, &spot{target: query, root: true}, columns)
+	parts, err := split(ctx, rootSpot(query, w.plan), columns)
 	if err != nil {
 		return nil, err
 	}

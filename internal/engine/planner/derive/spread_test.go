@@ -203,7 +203,7 @@ func TestSpreadShapes(t *testing.T) {
 		"SELECT id FROM input WHERE v > (SELECT avg(w) FROM b)":                              "split b; _; split input + _",
 		"SELECT c.id FROM c LEFT JOIN input USING (k)":                                       "split c; split input; hash(k) + hash(k)",
 		"SELECT k FROM input UNION SELECT k FROM b":                                          "split input; split b; split _; hash(the group key)",
-		"SELECT count(DISTINCT s) FROM input":                                                "split input; hash(the group key); _; _",
+		"SELECT count(DISTINCT s) FROM input":                                                "split input; hash(the group key); split _; _; _",
 		"SELECT x, median(v) FROM (SELECT k % 7 AS x, v FROM input) GROUP BY x":              "split input; split _; hash(x)",
 		"SELECT median(v) FROM input":                                                        "input",
 		"SELECT rank() OVER (ORDER BY v) FROM input":                                         "input",

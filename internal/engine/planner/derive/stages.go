@@ -43,7 +43,7 @@ func (g *grouping) takeAllApart(ctx context.Context) error {
 		if child(a.node, "filter") != nil {
 			a.filter, filterTexts = filterTexts[0], filterTexts[1:]
 		}
-		if a.node["distinct"] == true {
+		if a.node["distinct"] == true && !idempotent[a.name] {
 			err = g.takeDistinct(a, i)
 		} else {
 			err = g.parts.takeApart(a)
@@ -121,9 +121,13 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 			wire[at].Type = p.wire
 		}
 	}
-	var keys []string
+	var keys, groupings []string
 	for i := range g.keys {
 		keys = append(keys, quote(keyName(i)))
+	}
+	for i, arguments := range g.groupings {
+		groupings = append(groupings, groupingName(i))
+		g.merged = append(g.merged, "GROUPING"+keyList(arguments)+" AS "+groupingName(i))
 	}
 	restored := fmt.Sprintf("(SELECT %s FROM batch)", castList(wire, made))
 	partials, by := restored, groupBy(len(keys))
@@ -131,9 +135,13 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 		partials = "(" + g.combined(restored, []string{quote(distinctName)}, nil) + groupBy(1) + ")"
 	}
 	if g.sets != nil {
-		by = " GROUP BY GROUPING SETS (" + strings.Join(g.sets, ", ") + ")"
+		var sets []string
+		for _, set := range g.sets {
+			sets = append(sets, keyList(set))
+		}
+		by = " GROUP BY GROUPING SETS (" + strings.Join(sets, ", ") + ")"
 	}
-	merged, err := g.parseMerge(ctx, g.finalValues(slices.Concat(keys, g.groupings), g.combined(partials, keys, g.merged)+by))
+	merged, err := g.parseMerge(ctx, g.finalValues(slices.Concat(keys, groupings), g.combined(partials, keys, g.merged)+by))
 	top["from_table"] = subqueryRef(merged, "merged")
 	overwrite(g.spot.target, top)
 	reason := "partial aggregates of each batch, merged once"
@@ -147,12 +155,18 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	}, err
 }
 
+// keyList returns the names of some keys in parentheses.
+func keyList(indexes []int) string {
+	names := make([]string, len(indexes))
+	for i, index := range indexes {
+		names[i] = quote(keyName(index))
+	}
+	return "(" + strings.Join(names, ", ") + ")"
+}
+
 // partial returns the query over a batch, before its columns are cast for Arrow.
 func (g *grouping) partial(ctx context.Context) (string, error) {
-	var keys []node
-	for i, k := range g.keys {
-		keys = append(keys, aliased(copyOf(k), keyName(i)))
-	}
+	keys := g.namedKeys()
 	if g.distinct != nil {
 		keys = append(keys, aliased(copyOf(nodes(g.distinct.node, "children")[0]), distinctName))
 	}

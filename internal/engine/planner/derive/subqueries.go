@@ -56,12 +56,13 @@ func (s *spreader) inline(ctx context.Context, query node, outer map[string]node
 		if err := s.inline(ctx, body, scope); err != nil {
 			return err
 		}
-		if !s.standsAlone(ctx, body) {
+		plan, err := s.boundPlan(ctx, body)
+		if plan == nil {
 			return unsplittable("the WITH query " + name + " refers to the outer query")
 		}
 		tables := len(tablesBelow(body))
-		costly := tables > 1 || tables == 1 && anywhere(body, func(n node) bool { return isQuery(n) && !s.isPlain(n) })
-		if readers > 1 && (costly || anywhere(body, s.isVolatile)) {
+		costly := tables > 1 || tables == 1 && !plan.IsPlain()
+		if readers > 1 && (costly || err != nil || plan.Varies()) {
 			if err := s.store(ctx, body); err != nil {
 				return err
 			}
@@ -92,13 +93,6 @@ func (s *spreader) standsAlone(ctx context.Context, query node) bool {
 	return err == nil
 }
 
-func (s *spreader) isVolatile(n node) bool {
-	return class(n) == "FUNCTION" && s.natures.of(n) == volatile || n["sample"] != nil
-}
-
-// isPlain reports whether a query only filters, projects and joins.
-func (s *spreader) isPlain(query node) bool { return kind(query) == "SELECT_NODE" && s.rowwise(query) }
-
 // asSelect returns a SELECT over a set operation, and moves its DISTINCT, ORDER BY and LIMIT there.
 func (s *spreader) asSelect(ctx context.Context, query node) (node, error) {
 	if kind(query) == "SELECT_NODE" {
@@ -122,10 +116,8 @@ func (s *spreader) asSelect(ctx context.Context, query node) (node, error) {
 // them may have the same key.
 func (s *spreader) storeSubqueries(ctx context.Context, query node) error {
 	for _, sub := range subqueriesOf(query) {
-		reduces := s.reduces(sub) || isUnion(sub)
-		once := !s.readsLarge(sub) && (!s.isPlain(sub) || anywhere(sub, s.isVolatile))
 		do := s.storeSubqueries
-		if (reduces || once) && hasTables(sub) && s.standsAlone(ctx, sub) {
+		if s.isBetterStored(ctx, sub) {
 			do = s.store
 		}
 		if err := do(ctx, sub); err != nil {
@@ -135,10 +127,23 @@ func (s *spreader) storeSubqueries(ctx context.Context, query node) error {
 	return nil
 }
 
-// reduces reports whether a query aggregates, or has DISTINCT, ORDER BY or LIMIT.
-func (s *spreader) reduces(query node) bool {
-	return len(list(query, "modifiers")) > 0 || kind(query) == "SELECT_NODE" && s.grouped(query)
+// isBetterStored reports whether a subquery should be a stage of its own, and can be one.
+func (s *spreader) isBetterStored(ctx context.Context, query node) bool {
+	if !hasTables(query) {
+		return false
+	}
+	plan, err := s.boundPlan(ctx, query)
+	switch {
+	case err != nil:
+		return false
+	case hasModifiers(query) || isUnion(query) || plan.Select().Records != nil:
+		return true
+	}
+	return !s.readsLarge(query) && (!plan.IsPlain() || plan.Varies())
 }
+
+// hasModifiers reports whether a query has DISTINCT, ORDER BY or LIMIT.
+func hasModifiers(query node) bool { return len(list(query, "modifiers")) > 0 }
 
 // hasTables reports whether a query reads a table, on both sides if it is a union. A stage needs an input.
 func hasTables(query node) bool {
@@ -151,9 +156,7 @@ func hasTables(query node) bool {
 // largeSubquery returns the outermost subquery over large tables that can become a stage, or nil.
 func (s *spreader) largeSubquery(ctx context.Context, query node) node {
 	for _, sub := range subqueriesOf(query) {
-		computes := slices.ContainsFunc(nodes(sub, "select_list"), func(n node) bool { return !isColumns(n) })
-		bare := isTable(child(sub, "from_table")) && s.isPlain(sub) && sub["where_clause"] == nil && !computes
-		if bare || !s.readsLarge(sub) {
+		if isBare(sub) || !s.readsLarge(sub) {
 			continue
 		}
 		if hasTables(sub) && s.standsAlone(ctx, sub) {
@@ -164,6 +167,13 @@ func (s *spreader) largeSubquery(ctx context.Context, query node) node {
 		}
 	}
 	return nil
+}
+
+// isBare reports whether a query only passes columns of a table on.
+func isBare(query node) bool {
+	table := child(query, "from_table")
+	computes := slices.ContainsFunc(nodes(query, "select_list"), func(n node) bool { return !isColumns(n) })
+	return isTable(table) && !computes && encode(query) == encode(selectNode(list(query, "select_list"), table))
 }
 
 // isColumns reports whether an item of a SELECT only passes columns on.
@@ -189,8 +199,10 @@ func (s *spreader) store(ctx context.Context, query node) error {
 		return err
 	}
 	r.Bytes = bytes
-	if s.fleet.Measures && bytes > s.fleet.Large && anywhere(query, func(n node) bool { return isQuery(n) && s.reduces(n) }) {
-		r.Bytes = s.measure(r)
+	if s.fleet.Measures && bytes > s.fleet.Large {
+		if plan, err := s.boundPlan(ctx, query); err == nil && plan.Reduces() {
+			r.Bytes = s.measure(r)
+		}
 	}
 	overwrite(query, selectNode([]any{star()}, tableRef(r.Name, "")))
 	return nil
@@ -214,8 +226,8 @@ func (s *spreader) measure(r *Relation) int64 {
 // branches plans a query as one last stage, or as one for each side of a UNION ALL. They give the
 // columns. It also returns a bound on the size of their outputs, which is 0 for a few rows.
 func (s *spreader) branches(ctx context.Context, query node, columns []*pb.Column) (stages []*Stage, bytes int64, err error) {
-	if !isUnion(query) || query["setop_all"] != true || s.reduces(query) || !hasTables(query) || !s.readsLarge(query) {
-		if !s.givesFewRows(query) {
+	if !isUnion(query) || query["setop_all"] != true || hasModifiers(query) || !hasTables(query) || !s.readsLarge(query) {
+		if !s.givesFewRows(ctx, query) {
 			bytes = s.bytesOf(query)
 		}
 		stage, err := s.plan(ctx, query)
@@ -262,12 +274,14 @@ func (stage *Stage) giveByName(columns []*pb.Column) {
 const fewRows = 10_000
 
 // givesFewRows reports whether a query has a small LIMIT, or aggregates all rows into one.
-func (s *spreader) givesFewRows(query node) bool {
-	if m, err := readModifiers(query); err == nil && m.limit >= 0 && m.limit <= fewRows {
-		return true
+func (s *spreader) givesFewRows(ctx context.Context, query node) bool {
+	plan, err := s.boundPlan(ctx, query)
+	if err != nil {
+		return false
 	}
-	return kind(query) == "SELECT_NODE" && s.grouped(query) && len(list(query, "group_expressions")) == 0 &&
-		text(query, "aggregate_handling") == "STANDARD_HANDLING"
+	outer := plan.Select()
+	m, err := outer.Modifiers()
+	return err == nil && m.Limit >= 0 && m.Limit <= fewRows || outer.Records != nil && outer.Keys() == 0
 }
 
 // copyAll replaces each table of files that a query reads by a stored copy. A copy has the columns

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -63,15 +64,12 @@ func parseOne(ctx context.Context, q Querier, query string) (node, error) {
 	return queries[0].(node), nil
 }
 
-// quoteInfinity makes valid JSON of a number like 1e400.
-var quoteInfinity = strings.NewReplacer(`"value":Infinity`, `"value":"Infinity"`, `"value":-Infinity`, `"value":"-Infinity"`)
-
 func serialize(ctx context.Context, q Querier, query string) (document node, err error) {
 	rows, err := q.Rows(ctx, "SELECT json_serialize_sql(CAST(? AS VARCHAR))", query)
 	if err != nil {
 		return nil, refusal(err)
 	}
-	decoder := json.NewDecoder(strings.NewReader(quoteInfinity.Replace(rows[0][0])))
+	decoder := json.NewDecoder(strings.NewReader(bound.QuoteInfinity(rows[0][0])))
 	decoder.UseNumber()
 	if err := decoder.Decode(&document); err != nil {
 		return nil, fmt.Errorf("read the parse tree: %w", err)
@@ -200,6 +198,15 @@ func integer(n int) node {
 	}
 }
 
+// call returns a call of a function.
+func call(function string, arguments ...any) node {
+	return node{
+		"class": "FUNCTION", "type": "FUNCTION", "alias": "", "function_name": function, "schema": "", "catalog": "",
+		"children": listOf(arguments), "filter": nil, "order_bys": node{"type": "ORDER_MODIFIER", "orders": []any{}},
+		"distinct": false, "is_operator": false, "export_state": false,
+	}
+}
+
 func subqueryRef(query node, alias string) node {
 	return node{
 		"type": "SUBQUERY", "alias": alias, "sample": nil, "column_name_alias": []any{},
@@ -240,6 +247,14 @@ func kind(n node) string { return text(n, "type") }
 
 // names returns the parts of a column reference.
 func names(ref node) []string { return elements[string](ref, "column_names") }
+
+// functionName returns the name of a call, in lower case.
+func functionName(n node) string { return lower(n, "function_name") }
+
+// plainStar reports whether a star leaves its columns unchanged.
+func plainStar(e node) bool {
+	return e["expr"] == nil && len(list(e, "replace_list")) == 0 && len(list(e, "rename_list")) == 0
+}
 
 // fold returns a name in lower case as DuckDB compares it: only ASCII letters change. With any other
 // rule, a name could pass for a table here, and for a file in DuckDB.

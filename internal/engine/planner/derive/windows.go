@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"slices"
+
+	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
 // Groups describes a query that has one row for each group, computed from that group's records
@@ -30,21 +32,16 @@ type Window struct {
 
 // groups returns the groups of a query over input; nil if a row may depend on several groups.
 func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
-	s, err := d.findSpot(root)
-	if err != nil || !s.root || !d.grouped(s.target) {
-		return nil, ctx.Err()
-	}
-	n := s.target
-	limits, err := readModifiers(n)
-	if err != nil || limits.limit >= 0 || limits.offset >= 0 || limits.distinct ||
-		n["sample"] != nil || n["qualify"] != nil || contains(n, isClass("WINDOW")) || len(list(n, "group_sets")) > 1 {
-		return nil, ctx.Err()
-	}
-	g, err := d.newGrouping(ctx, s)
+	plan, err := d.boundPlan(ctx, root)
 	if err != nil {
 		return nil, ctx.Err()
 	}
-	if g.findKeys(); g.failed != nil {
+	s := rootSpot(root, plan)
+	if s.bound.Records == nil || s.bound.Records.CheckSplit(inputNumber(root)) != nil || combinesGroups(s.bound) {
+		return nil, nil
+	}
+	g, err := d.newGrouping(ctx, s)
+	if err != nil {
 		return nil, ctx.Err()
 	}
 	groups := &Groups{Keys: len(g.keys)}
@@ -54,6 +51,13 @@ func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 		}
 	}
 	return groups, err
+}
+
+// combinesGroups reports whether a row of a SELECT that aggregates may depend on several groups.
+func combinesGroups(s *bound.Select) bool {
+	m, err := s.Modifiers()
+	limited := err != nil || m.Limit >= 0 || m.Offset >= 0
+	return limited || m.Distinct || s.Windows || s.HasSets()
 }
 
 // instant has the expressions that convert a type of times to microseconds and back.
@@ -78,8 +82,8 @@ func (g *grouping) window(ctx context.Context, key node, name string) (*Window, 
 	if err != nil {
 		return nil, ctx.Err()
 	}
-	if key = g.ofInput(key); key == nil {
-		return nil, nil
+	if key = g.ofInput(ctx, key); key == nil {
+		return nil, ctx.Err()
 	}
 	time := nodes(key, "children")[timeArgument]
 	over := copyOf(key)
@@ -101,35 +105,21 @@ func (g *grouping) window(ctx context.Context, key node, name string) (*Window, 
 	}, nil
 }
 
-// ofInput rewrites an expression over the FROM as one over the input; nil if a name may mean something
-// else there.
-func (g *grouping) ofInput(e node) node {
-	from := []any{g.spot.target["from_table"], g.spot.target["cte_map"], listOf(g.spot.outside)}
-	input, same := "", true
-	var aliases []string // as in SELECT ts + INTERVAL '1 hour' AS ts
-	for n := range objects(from) {
-		if isData(n) {
-			input = fold(alias(n))
-		} else if !isTable(n) {
-			aliases = append(aliases, text(n, "alias"))
+// ofInput rewrites a key as an expression over the input alone; nil unless the plan confirms that it is the key.
+func (g *grouping) ofInput(ctx context.Context, key node) node {
+	root := g.spot.target
+	input := alias(find(root, isData)[0].node)
+	key = rewriteNode(copyOf(key), func(n node) (node, bool) {
+		if parts := names(n); len(parts) > 1 && sameName(parts[0], input) {
+			return column(parts[1:]...), true
 		}
-		same = same && len(list(n, "column_name_alias")) == 0
-	}
-	e = rewriteNode(copyOf(e), func(n node) (node, bool) {
-		if class(n) != "COLUMN_REF" {
-			return n, false
-		}
-		parts := names(n)
-		if len(parts) > 1 && fold(parts[0]) == input {
-			parts = parts[1:]
-		}
-		same = same && hasColumn(g.columns, parts[0]) && !hasName(aliases, parts[0])
-		return column(parts...), true
+		return n, false
 	})
-	if !same {
+	plan, err := g.boundPlan(ctx, selectNode([]any{key}, tableRef(microBatch, "")))
+	if err != nil || !g.spot.bound.GroupsBy(inputNumber(root), plan) {
 		return nil
 	}
-	return e
+	return key
 }
 
 // timeArgument is the index of the time among the arguments of time_bucket and date_trunc.

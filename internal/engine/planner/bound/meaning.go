@@ -1,0 +1,149 @@
+package bound
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"slices"
+)
+
+// meaning is a digest of how a column, or the rows of an operator, are computed. It ignores names, and
+// the projections in between. Equal meanings in two plans are equal values, if the queries have the same
+// tables in the same places and call no volatile function.
+type meaning string
+
+func digest(parts ...any) meaning {
+	return meaning(fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%#v", parts))))
+}
+
+// meanings computes the meanings in one plan, each once.
+type meanings struct {
+	plan    *Plan
+	columns map[columnID]meaning
+	rows    map[*operator]meaning
+}
+
+func (p *Plan) meanings() *meanings {
+	return &meanings{plan: p, columns: map[columnID]meaning{}, rows: map[*operator]meaning{}}
+}
+
+// meaningsOver returns meanings in which a table's columns are the same wherever the query reads the table.
+func (p *Plan) meaningsOver(table int) *meanings {
+	m := p.meanings()
+	for i, id := range p.tables[table] {
+		m.columns[id] = digest("column", i)
+	}
+	return m
+}
+
+// Same reports whether two plans compute the same answer in the same way, apart from names and projections.
+func (p *Plan) Same(other *Plan) bool {
+	own, others := p.meanings(), other.meanings()
+	return own.ofRows(p.root) == others.ofRows(other.root) && slices.Equal(own.ofColumns(p.root.out), others.ofColumns(other.root.out))
+}
+
+// groupingCall is the class that this package gives a call of GROUPING.
+const groupingCall = "GROUPING"
+
+func (m *meanings) ofColumns(ids []columnID) (list []meaning) {
+	for _, id := range ids {
+		list = append(list, m.ofColumn(id))
+	}
+	return list
+}
+
+func (m *meanings) ofColumn(id columnID) meaning {
+	if known, ok := m.columns[id]; ok {
+		return known
+	}
+	var found meaning
+	switch c := &m.plan.columns[id]; text(c.expression, "expression_class") {
+	case "":
+		if c.from >= 0 {
+			found = digest("copy", m.ofRows(c.by), m.ofColumn(c.from))
+		} else {
+			found = digest("made", m.ofRows(c.by), id-c.by.first)
+		}
+	case groupingCall:
+		found = digest(groupingCall, m.ofRows(c.by), m.ofColumns(c.in))
+	case "BOUND_AGGREGATE", "BOUND_WINDOW", "BOUND_UNNEST":
+		found = digest(m.ofRows(c.by), m.ofValue(c.expression, c.in))
+	default:
+		found = m.ofValue(c.expression, c.in)
+	}
+	m.columns[id] = found
+	return found
+}
+
+// ofValue returns the meaning of a part of the plan's JSON, whose references mean the columns in.
+func (m *meanings) ofValue(v any, in []columnID) meaning {
+	var parts []any
+	switch v := v.(type) {
+	case []any:
+		for _, e := range v {
+			parts = append(parts, m.ofValue(e, in))
+		}
+	case object:
+		if index := number(v["index"]); text(v, "expression_class") == "BOUND_REF" && index < len(in) {
+			return m.ofColumn(in[index])
+		}
+		for _, key := range slices.Sorted(maps.Keys(v)) {
+			switch {
+			case v["expression_class"] != nil && slices.Contains(incidental, key):
+			case key == "function_data": // a lambda's references mean its own arguments
+				parts = append(parts, key, m.ofValue(v[key], nil))
+			default:
+				parts = append(parts, key, m.ofValue(v[key], in))
+			}
+		}
+	default:
+		return meaning(fmt.Sprintf("%#v", v))
+	}
+	return digest(parts...)
+}
+
+// incidental are the fields of an expression that don't affect its value.
+var incidental = []string{"alias", "query_location", "binding"}
+
+// deciding are the fields of an operator that affect its rows.
+var deciding = []string{
+	"expressions", "join_type", "condition", "predicate", "setop_all", "union_all", "distinct_type", "distinct_targets",
+	"order_by", "orders", "limit_val", "offset_val", "sample_options",
+}
+
+// ofRows returns the meaning of an operator's rows, whatever columns they have.
+func (m *meanings) ofRows(o *operator) meaning {
+	if o.name == projection || o.name == window {
+		return m.ofRows(o.children[0])
+	}
+	if known, ok := m.rows[o]; ok {
+		return known
+	}
+	parts := []any{o.name, o.leaf}
+	for _, child := range o.children {
+		parts = append(parts, m.ofRows(child))
+	}
+	switch o.name {
+	case aggregate:
+		for _, group := range o.groups {
+			parts = append(parts, m.ofSet(group))
+		}
+	case "UNION", "INTERSECT", "EXCEPT", "RECURSIVE_CTE", "PIVOT":
+		parts = append(parts, m.ofColumns(o.in))
+		fallthrough
+	default:
+		for _, key := range deciding {
+			parts = append(parts, m.ofValue(o.node[key], o.in))
+		}
+		for _, e := range objects(o.node, "conditions") {
+			parts = append(parts, e["comparison"], m.ofValue(e["left"], o.children[0].out), m.ofValue(e["right"], o.children[1].out))
+		}
+	}
+	m.rows[o] = digest(parts...)
+	return m.rows[o]
+}
+
+// ofSet returns the sorted meanings of some columns, each once.
+func (m *meanings) ofSet(ids []columnID) []meaning {
+	return slices.Compact(slices.Sorted(slices.Values(m.ofColumns(ids))))
+}

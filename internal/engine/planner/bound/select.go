@@ -1,0 +1,251 @@
+package bound
+
+import (
+	"errors"
+	"slices"
+)
+
+// Select is the outermost SELECT of a plan. Its parts that need all rows can be left to a merge.
+type Select struct {
+	plan *Plan
+	// Rows is the input of its DISTINCT, ORDER BY and LIMIT; nil if it has none of them.
+	Rows *Plan
+	// Records is the input of its aggregates; nil if it doesn't aggregate.
+	Records *Plan
+	// Windows means that it has a window function.
+	Windows bool
+
+	modifiers []*operator // from the top
+	aggregate *operator
+	volatile  string // a volatile function in its keys, in its aggregates, or above them
+}
+
+// Select returns the plan's outermost SELECT.
+func (p *Plan) Select() *Select {
+	s, o := &Select{plan: p}, p.root
+	if dropsSortKeys(o) {
+		o = o.children[0]
+	}
+	for ; o.isModifier(); o = o.children[0] {
+		s.modifiers, s.Rows = append(s.modifiers, o), p.below(o)
+	}
+	if o.name != projection { // a set operation
+		return s
+	}
+	// A subquery in an expression is on the right of a join, and one in FROM starts with a projection or a modifier.
+	for own := o; o == own || slices.Contains(belowProjection, o.name); o = o.children[0] {
+		s.Windows = s.Windows || o.name == window && len(o.groups) > 0
+		if o.volatile != "" {
+			s.volatile = o.volatile
+		}
+		if o.name == aggregate {
+			s.aggregate, s.Records = o, p.below(o)
+			break
+		}
+	}
+	return s
+}
+
+// belowProjection are the operators of a SELECT between its projection and its tables.
+var belowProjection = []string{"UNNEST", "FILTER", window, aggregate, "CROSS_PRODUCT", "COMPARISON_JOIN", "ANY_JOIN", "DELIM_JOIN"}
+
+func (o *operator) isModifier() bool { return o.name == limit || o.name == order || o.name == distinct }
+
+// dropsSortKeys reports whether an operator is the projection that removes the sort keys of the SELECT below it,
+// and not a SELECT of its own. DuckDB numbers the operators of one SELECT together.
+func dropsSortKeys(o *operator) bool {
+	const distance = 5
+	if o.name != projection || !o.children[0].isModifier() {
+		return false
+	}
+	below := o.children[0]
+	for below.isModifier() {
+		below = below.children[0]
+	}
+	return below.name == projection && number(below.node["table_index"])+distance == number(o.node["table_index"])
+}
+
+// below returns the plan of an operator's input.
+func (p *Plan) below(o *operator) *Plan {
+	below := *p
+	below.root = o.children[0]
+	return &below
+}
+
+// Modifiers are the DISTINCT, ORDER BY, LIMIT and OFFSET of a SELECT.
+type Modifiers struct {
+	Distinct bool
+	Orders   []SortKey
+	// Limit and Offset are -1 if the SELECT has none.
+	Limit, Offset int64
+}
+
+// SortKey is a column by which a SELECT sorts. A term such as ALL stands for several.
+type SortKey struct {
+	// Column is its index in the answer; -1 if the answer lacks it.
+	Column                 int
+	Collation              string
+	Descending, NullsFirst bool
+	id                     columnID
+}
+
+// Modifiers returns the modifiers of a SELECT, or why a merge can't apply them.
+func (s *Select) Modifiers() (m Modifiers, err error) {
+	m = Modifiers{Limit: -1, Offset: -1}
+	for _, o := range s.modifiers {
+		switch o.name {
+		case distinct:
+			if m.Distinct = true; text(o.node, "distinct_type") != "DISTINCT" {
+				err = errors.New("DISTINCT ON depends on the order of all records")
+			}
+		case order:
+			m.Orders, err = s.orders(o)
+		case limit:
+			if m.Limit, err = rowCount(field(o.node, "limit_val")); err == nil {
+				m.Offset, err = rowCount(field(o.node, "offset_val"))
+			}
+		}
+		if err != nil {
+			break
+		}
+	}
+	return m, err
+}
+
+// rowCount returns the number of a LIMIT or OFFSET; -1 if there is none.
+func rowCount(n object) (int64, error) {
+	switch text(n, "type") {
+	case "UNSET":
+		return -1, nil
+	case "CONSTANT_VALUE":
+		return int64(number(n["constant_integer"])), nil
+	case "EXPRESSION_VALUE":
+		return 0, errors.New("LIMIT and OFFSET are not plain numbers")
+	}
+	return 0, errors.New("a LIMIT in percent needs all records at once")
+}
+
+func (s *Select) orders(o *operator) (keys []SortKey, err error) {
+	for _, term := range objects(o.node, "orders") {
+		e := field(term, "expression")
+		for len(objects(e, "children")) == 1 { // DuckDB compares some types through a function, and so will the merge
+			e = objects(e, "children")[0]
+		}
+		ids := columnsIn([]object{e}, o.in)
+		if len(ids) == 0 {
+			return nil, errors.New("its ORDER BY is not understood")
+		}
+		keys = append(keys, SortKey{
+			Column: slices.Index(s.plan.root.out, ids[0]), Collation: text(field(field(e, "return_type"), "type_info"), "collation"), id: ids[0],
+			Descending: text(term, "type") == "DESCENDING", NullsFirst: text(term, "null_order") == "NULLS FIRST",
+		})
+	}
+	return keys, nil
+}
+
+// Find returns the index of a sort key among the columns that another query adds to the same rows; -1 if it
+// adds no such column.
+func (s *Select) Find(key SortKey, in *Plan) int {
+	own, others := s.plan.meanings(), in.meanings()
+	if own.ofRows(s.Rows.root) != others.ofRows(in.root) {
+		return -1
+	}
+	return slices.Index(others.ofColumns(in.root.out[min(len(s.plan.root.out), len(in.root.out)):]), own.ofColumn(key.id))
+}
+
+// ErrCollation is the reason for a value with a collation. That is a part of its type, which Arrow lacks.
+var ErrCollation = errors.New("a collation can't be carried from batch to batch")
+
+// CheckAnswer returns why the rows of a SELECT's answer can't go from batches to a merge; nil if they can.
+func (p *Plan) CheckAnswer() error {
+	o := p.root
+	for o.isModifier() {
+		o = o.children[0]
+	}
+	for _, e := range objects(o.node, "expressions") {
+		if hasCollation(e["return_type"]) {
+			return ErrCollation
+		}
+	}
+	return nil
+}
+
+// HasCollation reports whether any value in a plan has a collation.
+func (p *Plan) HasCollation() bool { return hasCollation(p.document) }
+
+func hasCollation(v any) bool {
+	switch v := v.(type) {
+	case []any:
+		return slices.ContainsFunc(v, hasCollation)
+	case object:
+		for _, e := range v {
+			if hasCollation(e) {
+				return true
+			}
+		}
+		return text(v, "collation") != ""
+	}
+	return false
+}
+
+// CheckGroups returns why the keys and aggregates of a SELECT can't be computed in parts; nil if they can.
+// It doesn't know which functions can be taken apart.
+func (s *Select) CheckGroups() error {
+	o := s.aggregate
+	switch {
+	case s.volatile != "": // the parts may repeat an expression, or unite equal ones
+		return errors.New(s.volatile + " returns a different value on each call")
+	case hasCollation(o.node["groups"]) || hasCollation(o.node["expressions"]):
+		return ErrCollation
+	case s.HasSets() && len(s.plan.meanings().ofSet(o.keys)) < len(o.keys):
+		return errors.New("its grouping sets name a key in several ways")
+	}
+	for _, call := range objects(o.node, "expressions") {
+		if len(sortKeys(field(call, "order_bys"))) > 0 {
+			return errors.New(text(call, "name") + " depends on the order of all records")
+		}
+	}
+	return nil
+}
+
+// Aggregates returns the names of the aggregate functions that a SELECT calls.
+func (s *Select) Aggregates() (names []string) {
+	for _, call := range objects(s.aggregate.node, "expressions") {
+		if !s.aggregate.isOwnFirst(call) {
+			names = append(names, text(call, "name"))
+		}
+	}
+	return names
+}
+
+// Keys returns the number of keys of a SELECT that aggregates.
+func (s *Select) Keys() int { return len(s.aggregate.keys) }
+
+// HasSets reports whether a SELECT that aggregates has ROLLUP, CUBE or several GROUPING SETS.
+func (s *Select) HasSets() bool { return len(s.aggregate.groups) > 1 }
+
+// IsKey reports whether a column of the answer is a key of a SELECT without grouping sets.
+func (s *Select) IsKey(column int) bool {
+	if column >= len(s.plan.root.out) {
+		return false
+	}
+	id := s.plan.root.out[column]
+	c := &s.plan.columns[id]
+	return slices.Contains(s.aggregate.keys, id) || c.by == s.aggregate && s.aggregate.isOwnFirst(c.expression)
+}
+
+// GroupsBy reports whether a SELECT has a key that is computed from a table's row like the first column of
+// another query, which reads only that table.
+func (s *Select) GroupsBy(table int, other *Plan) bool {
+	return slices.Contains(s.plan.meaningsOver(table).ofColumns(s.aggregate.keys), other.meaningsOver(0).ofColumn(other.root.out[0]))
+}
+
+// IsPlain reports whether a query and its subqueries only filter, project and join.
+func (p *Plan) IsPlain() bool {
+	return !p.root.has(func(o *operator) bool { return len(o.groups) > 0 || o.combines == union })
+}
+
+// Reduces reports whether a query or one of its subqueries aggregates, or has DISTINCT, ORDER BY or LIMIT.
+func (p *Plan) Reduces() bool {
+	return p.root.has(func(o *operator) bool { return o.name == aggregate || o.isModifier() })
+}

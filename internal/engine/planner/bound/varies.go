@@ -1,0 +1,150 @@
+package bound
+
+import (
+	"slices"
+	"strings"
+)
+
+// Every batch computes the subqueries over whole tables again. That is right only if they give the same
+// rows each time. This file finds the operators that may not.
+
+// volatileFunctions may give another value at each call. DuckDB also counts error, which gives none.
+var volatileFunctions = strings.Fields(`
+	current_connection_id current_query current_query_id current_transaction_id currval gen_random_uuid
+	nextval random setseed sleep_ms stats uuid uuidv4 uuidv7 write_log`)
+
+// IsVolatile reports whether a function may give another value at each call. The name is in lower case.
+func IsVolatile(function string) bool { return slices.Contains(volatileFunctions, function) }
+
+// orderedAggregates have a value that depends on the order of the rows.
+var orderedAggregates = strings.Fields(`
+	any_value arbitrary first last list array_agg string_agg group_concat listagg mode
+	arg_min argmin min_by arg_min_null arg_min_nulls_last arg_max argmax max_by arg_max_null arg_max_nulls_last
+	approx_quantile approx_top_k reservoir_quantile`)
+
+// peerWindows are the window functions that give rows with equal sort keys the same value.
+var peerWindows = []string{"WINDOW_RANK", "WINDOW_RANK_DENSE", "WINDOW_PERCENT_RANK", "WINDOW_CUME_DIST"}
+
+// Varies reports whether a query may give other rows each time that it runs.
+func (p *Plan) Varies() bool {
+	return p.root.has(func(o *operator) bool { return p.varies(o) != "" })
+}
+
+// varies names the part of an operator that may give other rows each time; "" if there is none.
+func (p *Plan) varies(o *operator) string {
+	switch {
+	case o.volatile != "":
+		return o.volatile + "()"
+	case o.name == "SAMPLE":
+		return "a sample"
+	case len(o.groups) == 0 || o.correlated: // a correlated subquery may choose among equal rows for each outer row
+		return ""
+	case !slices.ContainsFunc(o.children, (*operator).isUnordered):
+		return ""
+	}
+	return p.dependsOnOrder(o)
+}
+
+// isUnordered reports whether the order of an operator's rows may change from one run to the next. Only
+// constants and table functions keep theirs.
+func (o *operator) isUnordered() bool {
+	return o.has(func(below *operator) bool {
+		return below.table >= 0 || text(below.node, "name") == "seq_scan" || len(below.children) > 1 || below.name == aggregate || below.name == distinct
+	})
+}
+
+// dependsOnOrder names the part of an operator that depends on the order of its input; "" if there is none.
+func (p *Plan) dependsOnOrder(o *operator) string {
+	switch o.name {
+	case limit:
+		var keys []columnID
+		if below := o.children[0]; below.name == order {
+			keys = columnsIn(sortKeys(below.node), below.in)
+		}
+		if !p.decide(keys, o.in) {
+			return "a LIMIT without a total order"
+		}
+	case distinct:
+		keys := slices.Concat(o.groups[0], columnsIn(sortKeys(field(o.node, "order_by")), o.in))
+		if text(o.node, "distinct_type") == "DISTINCT_ON" && !p.decide(keys, o.in) {
+			return "DISTINCT ON without a total order"
+		}
+	case window:
+		for i, e := range objects(o.node, "expressions") {
+			if seesOrder(e) && !p.decide(slices.Concat(o.groups[i], columnsIn(sortKeys(e), o.in)), o.in) {
+				return "a window function without a total order"
+			}
+		}
+	case aggregate:
+		for _, e := range objects(o.node, "expressions") {
+			if slices.Contains(orderedAggregates, text(e, "name")) && !o.isOwnFirst(e) && !sortsArguments(e, o.in) {
+				return text(e, "name") + " without a total order"
+			}
+		}
+	case "POSITIONAL_JOIN":
+		return "a positional join"
+	}
+	return ""
+}
+
+// decide reports whether rows that agree in some keys agree in all of their columns that the query uses.
+func (p *Plan) decide(keys, columns []columnID) bool {
+	return !slices.ContainsFunc(columns, func(id columnID) bool {
+		c := &p.columns[id]
+		constant := text(c.expression, "expression_class") == "BOUND_CONSTANT"
+		return (c.read || c.tested) && !constant && !slices.Contains(keys, id)
+	})
+}
+
+// sortKeys returns the expressions of the ORDER BY of an operator or a call.
+func sortKeys(n object) (keys []object) {
+	for _, term := range objects(n, "orders") {
+		keys = append(keys, field(term, "expression"))
+	}
+	return keys
+}
+
+// columnsIn returns the columns of those expressions that are plain references.
+func columnsIn(expressions []object, in []columnID) (ids []columnID) {
+	for _, e := range expressions {
+		if index := number(e["index"]); text(e, "expression_class") == "BOUND_REF" && index < len(in) {
+			ids = append(ids, in[index])
+		}
+	}
+	return ids
+}
+
+// seesOrder reports whether a window function depends on the order of rows with equal sort keys.
+func seesOrder(call object) bool {
+	if text(call, "type") != "WINDOW_AGGREGATE" {
+		return !slices.Contains(peerWindows, text(call, "type"))
+	}
+	countsRows := strings.HasSuffix(text(call, "start"), "_ROWS") || strings.HasSuffix(text(call, "end"), "_ROWS")
+	return countsRows || slices.Contains(orderedAggregates, text(call, "name"))
+}
+
+// sortsArguments reports whether an aggregate sorts its rows by all of its arguments.
+func sortsArguments(call object, in []columnID) bool {
+	arguments, keys := objects(call, "children"), columnsIn(sortKeys(field(call, "order_bys")), in)
+	columns := columnsIn(arguments, in)
+	return len(columns) == len(arguments) && !slices.ContainsFunc(columns, func(id columnID) bool { return !slices.Contains(keys, id) })
+}
+
+// isOwnFirst reports whether DuckDB has added a call of first to an aggregate: for the only row of a scalar
+// subquery, or for the value of a key that it compares in another form.
+func (o *operator) isOwnFirst(call object) bool {
+	scalar := number(o.node["groupings_index"]) == noIndex
+	return scalar || text(call, "alias") == keyValue
+}
+
+const (
+	// noIndex is what number returns for an index that DuckDB has not set.
+	noIndex = 1<<63 - 1
+	// keyValue is DuckDB's name for the aggregate that keeps the value of a key, such as an interval.
+	keyValue = "__collated_group"
+)
+
+// has reports whether an operator, or one below it, satisfies a condition.
+func (o *operator) has(is func(*operator) bool) bool {
+	return is(o) || slices.ContainsFunc(o.children, func(child *operator) bool { return child.has(is) })
+}

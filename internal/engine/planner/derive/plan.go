@@ -1,0 +1,84 @@
+package derive
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+)
+
+// unsplittable is the reason why a query runs as one batch.
+type unsplittable string
+
+func (u unsplittable) Error() string { return string(u) }
+
+// because returns an error of package bound as an unsplittable; nil for nil.
+func because(err error) error {
+	if err == nil {
+		return nil
+	}
+	return unsplittable(firstLine(err))
+}
+
+// boundPlan returns the bound plan of a query, in which the tables have the numbers of tablesBelow. The error
+// is an unsplittable if the query doesn't bind. It is one too if the plan is only partly understood, and then
+// comes with the plan.
+func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error) {
+	printed, err := printOver(ctx, d.q, query, func(i int, table node) string {
+		if r := d.relations[tableName(table)]; r != nil {
+			return standIn(i, table, r.Columns)
+		} else if isData(table) {
+			return standIn(i, table, d.columns)
+		}
+		return ""
+	})
+	if err != nil {
+		return nil, err
+	}
+	rows, err := d.q.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", printed)
+	if err != nil {
+		return nil, refusal(err)
+	}
+	plan, err := bound.Read(rows[0][0])
+	return plan, cmp.Or(because(err), checkArguments(query))
+}
+
+// standIn returns the SQL that stands for a table in a bound plan, and gives the table its columns' names.
+func standIn(number int, table node, columns []*pb.Column) string {
+	values, names := make([]string, len(columns)), make([]any, len(columns))
+	for i, c := range columns {
+		values[i], names[i] = "CAST(NULL AS "+c.GetType()+")", c.GetName()
+	}
+	copy(names, list(table, "column_name_alias"))
+	table["column_name_alias"] = names
+	return bound.StandIn(number, values)
+}
+
+// inputNumber returns the number of input in a query's bound plan.
+func inputNumber(query node) int { return slices.IndexFunc(tablesBelow(query), isData) }
+
+// checkArguments returns an unsplittable if an argument of a table function is volatile. DuckDB computes such an
+// argument while it binds, so the plan shows a constant.
+func checkArguments(query node) error {
+	for n := range objects(query) {
+		if kind(n) == "TABLE_FUNCTION" && anywhere(n, isVolatile) {
+			return unsplittable(volatileCalls(n)[0] + "() would give each batch other rows")
+		}
+	}
+	return nil
+}
+
+func isVolatile(n node) bool { return class(n) == "FUNCTION" && bound.IsVolatile(functionName(n)) }
+
+// volatileCalls returns the sorted names of the volatile functions in v.
+func volatileCalls(v any) (names []string) {
+	for n := range objects(v) {
+		if isVolatile(n) {
+			names = append(names, functionName(n))
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}

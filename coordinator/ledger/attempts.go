@@ -57,7 +57,7 @@ func (l *Ledger) allowanceOf(t *task) allowance {
 	case k.isSerial() && k.job.Settings.MaxAttempts == 0: // a stream waits out an outage
 		return allowance{attempts: unlimited, losses: lostStreams - 1}
 	}
-	return allowance{attempts: own, losses: l.cfg.MaxLost} // more losses suggest a record that crashes workers
+	return allowance{attempts: own, losses: l.cfg.MaxLost} // more losses suggest a batch that takes whole workers down
 }
 
 // exhausted reports whether a batch has no attempt left, or a retry would be useless.

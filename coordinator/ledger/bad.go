@@ -17,21 +17,18 @@ import (
 // log2(n)+1 failures, and the good halves count at once (F. K. Hwang, JASA 1972). A worker finds
 // the record boundary for the cut, in a lease of KindHalve.
 
-// aloneAfter is how often in a row a batch may be lost with its worker before it runs alone.
-// Running alone shows whether this batch or a neighbour crashes the worker.
-const aloneAfter = 2
-
 // ofSource reports whether the task processes records of fragments.
 func (t *task) ofSource() bool { return t.kind == plan.KindProcess && t.work.scans() }
 
 // wantsAll reports whether the batch needs a whole worker.
-func (t *task) wantsAll() bool { return t.slots == allSlots && t.kind == plan.KindProcess }
+func (t *task) wantsAll() bool {
+	return t.isolated || t.slots == allSlots && t.kind == plan.KindProcess
+}
 
 // shouldHalve reports whether a failed batch is halved now. A batch whose bounds the user chose or
 // can see uses up its attempts first.
 func (l *Ledger) shouldHalve(t *task) bool {
-	mayBeNeighbour := t.lost > 0 && t.lost <= aloneAfter // another batch may have crashed the worker
-	if !t.divisible() || mayBeNeighbour {
+	if !t.divisible() {
 		return false
 	}
 	return t.work.cutsAnywhere() || t.inherited > 0 || l.exhausted(t)
@@ -102,7 +99,7 @@ func (l *Ledger) split(t *task, at []int64) {
 		n := l.addTask(k, from, plan.Position(to))
 		n.spent, n.inherited, n.firstFailure, n.lastErr, n.timedOut = t.spent, t.spent, t.firstFailure, t.lastErr, t.timedOut
 		n.partOf = t.origin()
-		n.lost, n.slots = min(t.lost, aloneAfter), t.slots
+		n.slots, n.isolated = t.slots, t.isolated
 		for _, x := range t.excluded {
 			if x.class != plan.ClassNoRoom { // a part may fit where the whole did not
 				l.excludeFromTask(n, x)

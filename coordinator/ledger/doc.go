@@ -7,7 +7,8 @@
 // durable. Sessions, leases and speeds exist only in the leader's memory; a new leader learns them
 // from the workers.
 //
-// To follow a failing batch, read outcome, then fail and decide in failures.go, then bad.go.
+// To follow a failing batch, read outcome, then fail and decide in failures.go, then bad.go. For a
+// crashed worker, read crash.go.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
@@ -54,6 +55,7 @@
 //   - How long may an attempt take? timeout in timeout.go.
 //   - Does a failure cost a retry, or exclude the worker? failures in failures.go.
 //   - Is a failed batch retried, halved or set aside? decide in failures.go, giveUp in bad.go.
+//   - Which batches run alone after a crash, and when does the job fail? isolate in crash.go.
 //   - May a batch run twice? runsOnce in norerun.go.
 //   - Can a failed job continue, and from where? resumable in jobs.go, reopen in state/reopen.go.
 //   - May a job start again with wider types? MayRestart in state/restart.go.

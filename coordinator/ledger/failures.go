@@ -60,7 +60,8 @@ var failures = [plan.Classes]struct {
 	plan.ClassNoRoom:       {excludes: fromBatch, fallback: spend, reason: why.Full},
 	plan.ClassUnable:       {excludes: fromStage, fallback: failJob, reason: why.Unable},
 	plan.ClassBadData:      {spends: true, certain: true, halves: true, outage: true},
-	plan.ClassExpired:      {spends: true, free: true, halves: true, excludes: fromBatch, reason: why.Failed},
+	plan.ClassExpired:      {spends: true, free: true, excludes: fromBatch, reason: why.Failed},
+	plan.ClassCrashed:      {}, // see isolate
 }
 
 // attemptError describes a failed attempt.
@@ -135,11 +136,9 @@ func (t *task) remember(e attemptError, now plan.Time) {
 	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class) // that worker could not start the program
 	if row.free {
 		t.lost++
-	} else {
-		t.lost = 0
-	}
-	if t.lost >= aloneAfter {
-		t.slots = allSlots
+		t.isolated = t.isolated || t.lost >= isolateAfter
+	} else { // the worker has survived
+		t.lost, t.isolated = 0, false
 	}
 	switch {
 	case row.ends:
@@ -167,6 +166,8 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 		l.failJobBy(t, spentReason(t)+", and the job has used up its retry budget")
 	case t.usedUp():
 		l.abandon(t)
+	case class == plan.ClassExpired && spends && l.exhausted(t): // no record is known to be bad, so none is set aside
+		l.failJobBy(t, spentReason(t))
 	case class == plan.ClassKilledMemory && t.hasHalves():
 		l.split(t, []int64{int64(t.from+t.to) / 2})
 	case row.halves && l.shouldHalve(t):
@@ -272,8 +273,9 @@ func spentReason(t *task) string {
 	if t.spent > 1 {
 		times = fmt.Sprintf(" %d times", t.spent)
 	}
-	if t.lastErr.class == plan.ClassExpired {
-		return fmt.Sprintf("a batch failed%s: its last worker (%s) stopped responding or was lost while running it; the batch may be crashing workers", times, t.lastErr.worker)
+	if t.lastErr.class == plan.ClassExpired && t.lost > 0 {
+		return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); the batch may be taking workers down",
+			why.Count(int(t.lost), "time", "times"), t.lastErr.worker)
 	}
 	if t.lastErr.class == plan.ClassKilledTime && t.lastErr.failure == nil && t.lastErr.reason != "" { // the ledger stopped the attempt
 		times += ": " + t.lastErr.reason
@@ -304,7 +306,7 @@ func (l *Ledger) firstCause(t *task) *state.Failure {
 	switch last := t.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
-	case last == plan.ClassFatal || t.indivisible: // the last error is final, or names the bad record
+	case last == plan.ClassFatal || last == plan.ClassCrashed || t.indivisible: // the last error is final, or names the bad record
 		return nil
 	case inReason(last) || inReason(x.Value.Class):
 		return nil

@@ -58,14 +58,15 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	if r := l.canRun(t, w); r.Kind != why.Nothing {
 		return r
 	}
-	if t.wantsAll() && l.occupied(w) {
+	if t.isolated && w.Leases > 0 || t.wantsAll() && l.occupied(w) {
 		return why.Reason{Kind: why.Alone}
 	}
 	if l.reservedForOthers(w, t) {
 		return why.Reason{Kind: why.Reserved}
 	}
 	if demand := w.Demand(); demand != workers.NoDemand { // this includes a quarantined worker on trial
-		if demand == workers.Ahead && (!t.short(w) || l.loads[w].stalled) {
+		mayWait := demand != workers.Ahead || t.short(w) && !l.loads[w].stalled
+		if !mayWait || l.isolating(w) != nil {
 			return why.Reason{Kind: why.Busy}
 		}
 		return why.Reason{}

@@ -221,10 +221,14 @@ func (l *Ledger) bytesOf(t *task) int64 {
 func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int) *lease {
 	x := &lease{fence: fence, task: t, kind: t.kind, worker: w, granted: l.now, slots: slots, limit: l.timeout(t)}
 	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
+	x.alone = t.isolated && w.Leases == 0
 	t.enter(taskLeased)
 	t.lease, t.tries = x, t.tries+1
 	l.leases[fence], l.lastGrant = x, l.now
 	h := l.loads[w]
+	if len(h.leases) > 0 { // only an adopted lease can join an isolated one
+		h.leases[0].alone = false
+	}
 	h.leases = append(h.leases, x)
 	l.fillSlots(w)
 	h.stalled = h.stalled && !x.running
@@ -321,9 +325,10 @@ type ending uint8
 const (
 	reported   ending = iota // the worker reported an outcome
 	returned                 // the worker never started it
-	stopped                  // the worker started it, and stopped on request
+	stopped                  // the worker started it, and stopped on request or because of another lease
 	preempted                // another user gets its slot
 	lost                     // the worker is dead, or doesn't have it
+	crashed                  // the worker's process crashed, and was restarted
 	expired                  // the worker was silent for too long
 	stuck                    // it ran far too long
 	superseded               // its range is done, or no longer needed
@@ -370,8 +375,12 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	case how == superseded:
 		j.time.Refused += took
 	case x.duplicate:
+	case t.runsOnce() && how == crashed:
+		l.interrupt(x, crashOf(w))
 	case t.runsOnce() && how != returned && how != stuck:
 		l.interrupt(x, cmp.Or(reason, "worker "+string(w.Worker)+" was stopped or lost"))
+	case how == crashed && !waited:
+		l.isolate(x, took)
 	case class != plan.ClassUnspecified && !waited:
 		l.fail(x, attemptError{class: class, reason: reason}, took)
 	default:

@@ -95,6 +95,7 @@ type lease struct {
 	running    bool          // it has a slot, going by the grant order
 	began      plan.Time     // when it got the slot
 	started    bool          // the worker has reported its start
+	alone      bool          // its batch is isolated, and the worker has had no other lease since its start
 	duplicate  bool          // other tasks also process its range
 	read       *pb.Progress  // the last reported progress, or nil
 	progressAt plan.Time     // when read last changed
@@ -173,6 +174,7 @@ func (l *Ledger) beginWork(j *job) {
 	for _, x := range g.Failed.List {
 		t := l.addTask(k, x.From, x.To)
 		t.spent, t.firstFailure, t.lastErr = x.Value.Spent, l.now, attemptError{class: x.Value.Class, failure: x.Value.Detail}
+		t.isolated = x.Value.Isolated
 		mayBeNewHalf := j.allowsBad() && t.lastErr.class != plan.ClassExpired // a half inherits a failure without having run
 		t.ran = t.runsOnce() && t.spent > 0 && !mayBeNewHalf
 		l.backOff(t)

@@ -170,7 +170,7 @@ func (t *task) mayRace() bool {
 		return false
 	case k.isSerial() || k.job.Settings.Stream: // a stream is slow because it waits for its input
 		return false
-	case t.firstFailure > 0: // its data is the likely cause, not its worker
+	case t.firstFailure > 0 || t.isolated: // its data is the likely cause, not its worker
 		return false
 	}
 	return !t.work.raced.Overlaps(t.from, t.to)

@@ -386,6 +386,8 @@ func (h *harness) attached(a args) ledger.Event {
 	e := ledger.WorkerAttached{Hello: workers.Hello{
 		Worker: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
 		Labels: labels(a.list("labels")), Processors: a.list("processors"),
+		Supervisor: uint64(a.num("supervisor")),
+		Crash:      workers.Crash{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", Deliberate: a.named["fatal"] != ""},
 	}}
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.list(state) {
@@ -393,8 +395,10 @@ func (h *harness) attached(a args) ledger.Event {
 			e.Leases = append(e.Leases, &pb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Started: state == "runs"})
 		}
 	}
-	for _, name := range a.list("done") {
-		e.Outcomes = append(e.Outcomes, h.outcome(args{verb: "done", named: a.named}, name))
+	for _, verb := range []string{"done", "fatal"} {
+		for _, name := range a.list(verb) {
+			e.Outcomes = append(e.Outcomes, h.outcome(args{verb: verb, named: a.named}, name))
+		}
 	}
 	return e
 }

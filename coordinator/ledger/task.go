@@ -21,6 +21,7 @@ type task struct {
 	retryAt plan.Time // set exactly in taskDelayed
 
 	slots    slotRule
+	isolated bool // it may crash workers, so it runs alone
 	excluded exclusions
 	history
 	bisection
@@ -31,6 +32,7 @@ type history struct {
 	tries        uint32 // leases so far
 	spent        uint32 // attempts spent in the task's current kind
 	lost         uint32 // how often in a row the task was lost with its worker
+	crashes      uint32 // how often its worker crashed
 	lastErr      attemptError
 	firstFailure plan.Time // of the task or of its original batch; 0 before
 	timedOut     bool      // an attempt ran too long
@@ -51,7 +53,7 @@ type slotRule uint8
 const (
 	usualSlots slotRule = iota // one slot, or all free ones if the batch spreads
 	oneSlot                    // the batch was preempted, and no longer spreads
-	allSlots                   // the batch needs a whole worker
+	allSlots                   // the batch needs all of a worker's memory
 )
 
 // taskPhase is where a task is in its life. The package comment has a picture.

@@ -16,10 +16,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		l.order(RefuseSession{e.Worker, e.Session, workers.RefusedOwned, "it belongs to a worker with the certificate of " + owner})
 		return
 	}
-	unheld := lost // how the leases end that the worker doesn't report
-	if w := l.fleet.Get(e.Worker); w != nil && w.Incarnation == e.Incarnation {
-		unheld = returned // their grants never arrived
-	}
+	unheld := unheldEnding(l.fleet.Get(e.Worker), e.Hello)
 	w, refused, reason := l.fleet.Attach(e.Hello, l.state.HasCordoned(e.Worker), l.now)
 	if refused != workers.Accepted {
 		l.order(RefuseSession{e.Worker, e.Session, refused, reason})
@@ -53,6 +50,22 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	l.stopAwaiting(w.Worker)
 	l.scheduleCheck(w)
 	l.newWork = true
+}
+
+// unheldEnding returns how the leases end that a worker doesn't report when it attaches. The worker's
+// earlier state is nil if it is unknown.
+func unheldEnding(before *workers.Worker, h workers.Hello) ending {
+	switch {
+	case before == nil:
+		return lost
+	case before.Incarnation == h.Incarnation: // their grants never arrived
+		return returned
+	case !before.ReplacedBy(h):
+		return lost
+	case h.Crash.Deliberate: // another lease was the cause
+		return stopped
+	}
+	return crashed
 }
 
 func (l *Ledger) loadOf(w *workers.Worker) *workerLoad {
@@ -90,7 +103,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
 	}
-	if h.Slots > 1 && !l.spreads(t) { // the log doesn't say which batches need a whole worker
+	if h.Slots > 1 && !l.spreads(t) && !t.isolated { // the log doesn't say which batches need all of the memory
 		t.slots = allSlots
 	}
 	x := l.assign(t, w, fence, int(min(max(h.Slots, 1), uint32(w.Slots))))
@@ -266,6 +279,8 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	}
 	l.endOverdue(w)
 	l.recallStalled(w)
+	l.endLongIsolation(w)
+	l.evictStreams(w)
 	l.wake(w)
 }
 

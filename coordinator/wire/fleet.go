@@ -28,6 +28,7 @@ func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 		Heard:          timestampOrNil(v.Heard, skew),
 		Done:           v.Done,
 		Failed:         v.Failed,
+		Crashes:        v.Crash.Count,
 	}
 }
 

@@ -30,6 +30,7 @@ func Attached(a *pb.Attach) ledger.WorkerAttached {
 	for _, o := range a.GetOutcomes() {
 		checkOutcome(o)
 	}
+	crash := a.GetCrash()
 	return ledger.WorkerAttached{Leases: a.GetLeases(), Outcomes: a.GetOutcomes(), Hello: workers.Hello{
 		Worker:      plan.WorkerID(a.GetWorker()),
 		Session:     plan.SessionID(a.GetSession()),
@@ -39,8 +40,13 @@ func Attached(a *pb.Attach) ledger.WorkerAttached {
 		Labels:      a.GetLabels(),
 		Processors:  a.GetProcessors(),
 		Zone:        a.GetZone(),
+		Supervisor:  a.GetSupervisor(),
+		Crash:       workers.Crash{Count: crash.GetCount(), Reason: api.Clip(crash.GetReason(), maxCrashBytes), Deliberate: crash.GetDeliberate()},
 	}}
 }
+
+// maxCrashBytes limits the reason for a crash.
+const maxCrashBytes = 500
 
 // maxCredit limits the credit in one message. One step grants all of it, and no worker can hold
 // more leases.

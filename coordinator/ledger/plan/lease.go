@@ -35,7 +35,8 @@ const (
 	ClassUnable        = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
 	ClassBadData       = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 	ClassExpired       = pb.OutcomeClass_OUTCOME_CLASS_EXPIRED
-	Classes            = ClassExpired + 1
+	ClassCrashed       = pb.OutcomeClass_OUTCOME_CLASS_CRASHED
+	Classes            = ClassCrashed + 1
 )
 
 // Succeeded reports whether an attempt of a class has an output that may count.

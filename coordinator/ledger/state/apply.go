@@ -81,6 +81,8 @@ func (s *State) applyToJob(f Fact) error {
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeDone(f) })
 	case *facts.RangeFailed:
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeFailed(f) })
+	case *facts.RangeCrashed:
+		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeCrashed(f) })
 	case *facts.RangeSplit:
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.split(f) })
 	case *facts.JobEnded:

@@ -157,6 +157,7 @@ func (j *Job) rangeDone(f *facts.RangeDone) error {
 	}
 	if r.Stage > 0 && j.StagePlan(r.Stage).Cut.GetSerial() {
 		g.dropOutputsTo(r.From) // the new checkpoint replaces the earlier ones
+		j.Crashes = 0
 	}
 	g.insert(r.From, r.To, f.Output)
 	if r.Stage == 0 {
@@ -322,11 +323,28 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 	if known.Detail == nil || plan.Replaces(known.Class, f.Spends) {
 		known.Class, known.Detail = f.Class, f.Detail
 	}
+	known.Isolated = known.Isolated && f.Class == plan.ClassExpired // any other failure shows that the worker survived
 	g.Failed.Put(from, to, known)
 	if f.Class == plan.ClassKilledMemory {
 		if most := max((to-from)/2, 1); g.Most == 0 || most < g.Most {
 			g.Most = most
 		}
+	}
+	return nil
+}
+
+// rangeCrashed isolates a range. A merge has no failure record, because its range is done.
+func (j *Job) rangeCrashed(f *facts.RangeCrashed) error {
+	if r := plan.RangeOf(f.Range); f.Kind != plan.KindMerge {
+		g, known, err := j.takeFailure(r)
+		if err != nil {
+			return err
+		}
+		known.Isolated = true
+		g.Failed.Put(r.From, r.To, known)
+	}
+	if f.Alone {
+		j.Crashes++
 	}
 	return nil
 }

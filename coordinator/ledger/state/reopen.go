@@ -58,7 +58,7 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	at := plan.Time(f.At)
 	j.Rested += at.Sub(j.Ended)
 	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, at, 0, nil, false
-	j.EarlierRetries = j.Retries
+	j.EarlierRetries, j.Crashes = j.Retries, 0
 	if j.SourceBatches() == 0 {
 		j.Replanned++
 		j.setPlan(nil)

@@ -79,6 +79,7 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Time:        plan.SlotTimeOf(m.Time),
 		Read:        plan.Position(m.Read),
 		ReadOutputs: m.ReadOutputs,
+		Crashes:     m.Crashes,
 
 		Skips:   m.Skips,
 		Breaks:  m.Breaks,
@@ -190,7 +191,7 @@ func spansFrom[T any](r *restorer, bounds []int64) (s cut.Spans[T]) {
 
 func failuresFrom(list []*facts.FailedRange) (s cut.Spans[Failure]) {
 	for _, m := range list {
-		f := Failure{Spent: m.Spent, Reported: convert(m.Reported, plan.FenceOf), Class: m.Class, Detail: m.Detail}
+		f := Failure{Spent: m.Spent, Reported: convert(m.Reported, plan.FenceOf), Class: m.Class, Detail: m.Detail, Isolated: m.Isolated}
 		s.Put(plan.Position(m.From), plan.Position(m.To), f)
 	}
 	return s

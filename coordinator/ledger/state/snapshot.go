@@ -65,6 +65,7 @@ func (j *Job) stored() *facts.Job {
 		Time:        j.Time.Proto(),
 		Read:        int64(j.Read),
 		ReadOutputs: j.ReadOutputs,
+		Crashes:     j.Crashes,
 
 		Skips:        j.Skips,
 		Breaks:       j.Breaks,
@@ -149,7 +150,7 @@ func storedFailure(x cut.Span[Failure]) *facts.FailedRange {
 	f := x.Value
 	return &facts.FailedRange{
 		From: int64(x.From), To: int64(x.To),
-		Spent: f.Spent, Reported: convert(f.Reported, plan.Fence.Proto), Class: f.Class, Detail: f.Detail,
+		Spent: f.Spent, Reported: convert(f.Reported, plan.Fence.Proto), Class: f.Class, Detail: f.Detail, Isolated: f.Isolated,
 	}
 }
 

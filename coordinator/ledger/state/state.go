@@ -130,6 +130,9 @@ type Job struct {
 	// outputs.
 	Read        plan.Position
 	ReadOutputs int64
+	// Crashes counts the crashes of workers on which a batch of the job ran alone. A retry of the job
+	// resets it, and so does a stream's checkpoint.
+	Crashes uint32
 	// Reading: a client reads the result, the dead letters or the logs now. LastRead is when that
 	// last changed; 0 for never.
 	Reading  bool
@@ -188,6 +191,7 @@ type Failure struct {
 	Reported []plan.Fence // the spent attempts that workers reported
 	Class    plan.Class
 	Detail   *pb.Failure // the first error that had any detail, unless plan.Replaces applies
+	Isolated bool        // its worker crashed, so its next attempt runs alone
 }
 
 // Complete reports whether every position is done.

@@ -69,6 +69,26 @@ type Hello struct {
 	Processors []string
 	// Zone is its location, for display.
 	Zone string
+	// Supervisor identifies the process that restarts it after a crash; 0 if there is none.
+	Supervisor uint64
+	// Crash is the last crash under that supervisor.
+	Crash Crash
+}
+
+// Crash describes how a worker's previous process ended.
+type Crash struct {
+	// Count is the number of crashes so far.
+	Count uint32
+	// Reason is the cause, for people.
+	Reason string
+	// Deliberate: the process ended itself because of one attempt, whose outcome its successor reports.
+	Deliberate bool
+}
+
+// ReplacedBy reports whether the process that attaches was started because the worker's last known
+// process crashed. The count decides which of the two is later, because clocks can be set back.
+func (w *Worker) ReplacedBy(h Hello) bool {
+	return h.Supervisor != 0 && h.Supervisor == w.Supervisor && h.Crash.Count > w.Crash.Count
 }
 
 // Refusal is why a session is refused.
@@ -131,10 +151,12 @@ func (f *Fleet) Expect(id plan.WorkerID, at plan.Time) {
 // Attach opens a worker's session, or says why not.
 func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, string) {
 	w := f.workers[h.Worker]
+	restarted := w != nil && w.ReplacedBy(h)
+	contested := w != nil && !restarted
 	switch {
-	case w != nil && f.nameTaken(w, h.Incarnation, at):
+	case contested && f.nameTaken(w, h.Incarnation, at):
 		return nil, RefusedTaken, "another process of that name is alive"
-	case w != nil && w.supersedes(h, at):
+	case contested && w.supersedes(h, at):
 		return nil, RefusedStale, "the worker has a later session"
 	case (w == nil || !w.Attached) && f.attached >= f.cfg.MaxWorkers:
 		return nil, RefusedFull, fmt.Sprintf("the limit of %d attached workers is reached", f.attached)
@@ -144,7 +166,10 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 		f.attached++
 	}
 	if w.Incarnation != h.Incarnation {
-		w.health, w.DrainBy, w.opinion = health{}, 0, w.rumour.of(h.Incarnation)
+		w.opinion = w.rumour.of(h.Incarnation)
+	}
+	if w.Incarnation != h.Incarnation && !restarted { // a crash ends neither a quarantine nor an operator's drain
+		w.health, w.DrainBy = health{}, 0
 	}
 	if w.rumour.incarnation <= h.Incarnation {
 		w.rumour = rumour{}

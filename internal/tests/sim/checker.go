@@ -51,6 +51,7 @@ type jobModel struct {
 	before     []stageModel // the stages before a retry of dead letters
 	planBefore *pb.Plan
 	restarted  bool
+	crashes    int       // that have counted against it
 	expires    plan.Time // the end of its keep time
 	removed    bool      // its client has asked to remove it
 	reading    bool      // its client has begun a slow read, and not finished it
@@ -185,7 +186,10 @@ func (b *checker) checkFact(f state.Fact) {
 		for i, t := range b.jobs[id].stages {
 			b.jobs[id].stages[i].earlier = len(t.done)
 		}
+		b.jobs[id].crashes = 0
 		b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
+	case *facts.RangeCrashed:
+		b.checkCrash(id, f)
 	case *facts.JobRestarted:
 		b.checkRestart(id)
 	case *facts.JobEnded:
@@ -266,7 +270,7 @@ func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
 	tried := spent(slices.DeleteFunc(slices.Clone(b.validRuns(r.Job)), func(x *run) bool {
 		return x.Stage != r.Stage || x.From >= r.To || x.To <= r.From
 	}), plan.KindProcess, b.w.params)
-	enough := tried >= min(b.attempts(r.Job), 2) || b.w.lost > int(b.w.params.ledger.MaxLost)
+	enough := tried >= min(b.attempts(r.Job), 2)
 	if len(pieces) > 0 || j.def.flawIn(from, to) == nil && (to-from > 1 || !enough) {
 		b.fail("%v is wrongly set aside after %d failures, with output %v", r, tried, pieces)
 	}
@@ -433,6 +437,9 @@ func (b *checker) replaced(id plan.JobID) bool {
 // mayFail reports whether a job has a reason to fail.
 func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	d, s := j.def, job.Settings
+	if job.Fault.Class == plan.ClassCrashed {
+		return j.crashes >= 3
+	}
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
 	stage, records, badHere := int(job.Fault.Range.GetStage()), d.records, bad
 	var c *pb.Cut
@@ -500,7 +507,7 @@ func spent(runs []*run, kind plan.Kind, l params) int {
 
 // failing reports whether a class is a failure of the attempt.
 func failing(c plan.Class) bool {
-	return !plan.Succeeded(c) && c != plan.ClassReturned && c != plan.ClassCancelled && c != plan.ClassExpired
+	return !plan.Succeeded(c) && c != plan.ClassReturned && c != plan.ClassCancelled && c != plan.ClassExpired && c != plan.ClassCrashed
 }
 
 // tries returns the most attempts at any one position whose class matches.

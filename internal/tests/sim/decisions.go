@@ -36,7 +36,7 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 			b.preempted[r.Fence] = true
 		}
 	}
-	if b.w.params.steady && l.ledger.Figures(0).Failed[plan.ClassExpired] > 0 {
+	if (b.w.params.steady || b.w.params.faultless) && l.ledger.Figures(0).Failed[plan.ClassExpired] > 0 {
 		b.fail("%s counts an attempt as lost, but no worker has failed", l.name)
 	}
 	workers := l.ledger.Workers(0)

@@ -11,6 +11,7 @@
 //   - everything promised, acknowledged or committed is in the log and is not repeated; if only
 //     leaders die, only merges and preempted batches run twice;
 //   - a frozen leader or wrong gossip alone loses no attempt, and a silent worker's leases expire;
+//   - a job that crashes workers fails, and costs the other jobs no attempt;
 //   - a live worker keeps its name, and each request gets an answer;
 //   - bad records stay within their limit, and a record that failed in an outage is retried;
 //   - an ended job is kept for its keep time, unless it is removed or too many jobs have ended;

@@ -31,7 +31,9 @@ func (w *world) begin() {
 		}
 	})
 	w.repeat(l.crashes, func() {
-		if k := one(w, w.workers); k.alive {
+		if k := one(w, w.workers); k.alive && w.chance(0.3) {
+			k.crash()
+		} else if k.alive {
 			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 		}
 	})

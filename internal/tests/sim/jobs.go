@@ -129,6 +129,9 @@ func (w *world) drawJob(n int) *jobDef {
 	if w.params.recordWidth == 1 && w.chance(0.1) {
 		w.makeSerial(d)
 	}
+	if w.params.faultless && len(d.flaws) == 0 && w.chance(0.25) {
+		d.flaws = []flaw{{w.IntN(d.records), kills}}
+	}
 	if w.params.onlyOutages {
 		d.remote, d.settings.MaxAttempts = true, uint32(w.pick(1, 2))
 	}
@@ -144,6 +147,11 @@ func (w *world) drawJob(n int) *jobDef {
 // hangs reports whether one of the job's records hangs.
 func (d *jobDef) hangs() bool {
 	return slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.kind == hangs })
+}
+
+// kills reports whether one of the job's records kills a worker's process.
+func (d *jobDef) kills() bool {
+	return slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.kind == kills })
 }
 
 // makeHang gives a job one record that hangs, in input that may be cut anywhere. Half of these jobs

@@ -115,10 +115,10 @@ func (l *link) notice() time.Duration {
 	return l.w.between(0, 10*time.Millisecond)
 }
 
-// probe reports a dead worker's port as refusing connections.
+// probe reports a dead worker's port as refusing connections. A supervisor keeps the port open.
 func (l *leader) probe(to *link) {
 	l.later(l.w.between(0, time.Second), func() {
-		if k := to.worker; !k.alive {
+		if k := to.worker; !k.alive && k.supervisor == 0 {
 			l.step(ledger.WorkerPortClosed{Worker: k.id, Session: plan.SessionID(to.session)})
 		}
 	})

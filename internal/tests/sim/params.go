@@ -20,6 +20,8 @@ type params struct {
 	snapshotBytes int
 
 	isolatesHangs                                      bool          // hanging records never fill all slots
+	faultless                                          bool          // only the jobs' own data does harm
+	losesSupervisors                                   bool          // a record that kills a worker's process kills its supervisor too
 	oneCoordinator                                     bool          // there is one coordinator
 	steady                                             bool          // the only fault is one of: leaders die, leaders freeze, gossip is wrong, outages
 	onlyOutages                                        bool          // the only fault is short outages of a service that all jobs need
@@ -43,8 +45,8 @@ func (w *world) drawParams() params {
 	if l.isolatesHangs = w.chance(0.3); l.isolatesHangs {
 		l.ledger.LoneBytes, l.ledger.Race, l.ledger.Quotas, l.ledger.DefaultQuota = 1<<62, max(l.ledger.Race, 1), nil, 0
 	}
-	if w.chance(0.1) {
-		return l // a world without faults
+	if l.faultless = w.chance(0.15); l.faultless {
+		return l
 	}
 	if l.steady = w.chance(0.28); l.steady {
 		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.Race, l.isolatesHangs = time.Minute, time.Minute, 100*time.Millisecond, 0, false
@@ -62,7 +64,7 @@ func (w *world) drawParams() params {
 		return l
 	}
 	l.storeFails, l.storeLags, l.lags = 0.05*w.Float64(), 0.02*w.Float64(), 0.01*w.Float64()
-	l.twins = 0.2
+	l.twins, l.losesSupervisors = 0.2, w.chance(0.2)
 	if w.chance(0.3) {
 		l.wrongTakeovers = 0.1
 	}

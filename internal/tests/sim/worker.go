@@ -31,6 +31,9 @@ type worker struct {
 	twin         *worker // another worker with the same name
 	opinion      pb.GossipOpinion
 
+	supervisor uint64 // 0 while none runs
+	crashes    uint32 // under that supervisor
+
 	incarnation uint64
 	machine     *session.Machine
 	link        *link
@@ -41,11 +44,12 @@ type worker struct {
 // attempt is a running lease.
 type attempt struct {
 	work
-	killed bool
-	run    *run
-	began  moment
-	lasts  time.Duration // how long it reads
-	reads  int64         // the bytes that it reads in that time
+	killed  bool
+	revoked bool // it is about to be killed
+	run     *run
+	began   moment
+	lasts   time.Duration // how long it reads
+	reads   int64         // the bytes that it reads in that time
 }
 
 // read returns how many bytes an attempt has read.
@@ -61,15 +65,31 @@ func (k *worker) clock() session.Time {
 func (k *worker) start() {
 	k.begin()
 	k.incarnation = uint64(k.w.now) + 1
+	if k.supervisor == 0 {
+		k.supervisor, k.crashes = k.incarnation<<8|uint64(k.index), 0
+	}
 	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second})
 	k.link, k.attempts = nil, nil
 	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 	k.step(session.Ticked{})
 }
 
-// stop ends the process. The opinion is LEFT or DEAD.
+// crash ends the process. Its supervisor starts another within a second.
+func (k *worker) crash() {
+	k.w.note("crash", uint64(k.index))
+	k.w.checker.crashed(k)
+	k.end()
+	if k.link != nil {
+		k.link.cut()
+	}
+	k.crashes++
+	k.w.after(k.w.between(time.Millisecond, time.Second), k.revive)
+}
+
+// stop ends the process and its supervisor. The opinion is LEFT or DEAD.
 func (k *worker) stop(opinion pb.GossipOpinion) {
 	k.end()
+	k.supervisor = 0
 	if k.link != nil {
 		k.link.cut()
 	}
@@ -163,6 +183,7 @@ func (l *link) receive(m session.Message) {
 		l.leader.arriving = l
 		hello := ledger.WorkerAttached{Hello: workers.Hello{
 			Worker: k.id, Session: n, Incarnation: k.incarnation, Slots: k.slots, Labels: k.labels, Processors: k.processors,
+			Supervisor: k.supervisor, Crash: workers.Crash{Count: k.crashes},
 		}}
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
@@ -201,8 +222,11 @@ func (k *worker) launch(a *attempt) {
 	k.later(k.duration(a), func() {
 		switch {
 		case a.killed:
-		case k.dies(a):
+		case k.dies(a) && a.revoked: // Kill ends it first
+		case k.dies(a) && k.w.params.losesSupervisors:
 			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+		case k.dies(a):
+			k.crash()
 		default:
 			o := k.compute(a)
 			o.Elapsed = durationpb.New(k.w.now - a.began)
@@ -220,6 +244,7 @@ func (k *worker) kill(e session.Kill) {
 	}
 	for _, a := range k.attempts {
 		if fence(a.Fence) == e.Fence {
+			a.revoked = true
 			k.later(k.w.between(0, 300*time.Millisecond), func() {
 				if slices.Contains(k.attempts, a) {
 					a.killed = true

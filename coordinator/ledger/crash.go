@@ -1,0 +1,100 @@
+package ledger
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// Any batch that runs on a worker may be the cause of its crash. So each of them is isolated: it runs
+// again as the only lease of a worker. Only a crash there counts against a job.
+
+// maxCrashes is how many crashes of isolated batches fail their job.
+const maxCrashes = 3
+
+// isolateAfter is how often in a row a batch may be lost with its worker before it is isolated too.
+// The system may kill a supervisor along with its worker, and then no crash is reported.
+const isolateAfter = 2
+
+// isolate handles a batch that was running when its worker crashed. It spends no attempt.
+func (l *Ledger) isolate(x *lease, took time.Duration) {
+	t, j := x.task, x.task.work.job
+	l.totals.Failed[plan.ClassCrashed]++
+	j.time.Retried += took
+	l.record(&facts.RangeCrashed{Kind: t.kind, Range: t.rangeOf().Proto(), Alone: x.alone})
+	t.isolated, t.lost = true, 0
+	t.crashes++
+	if !x.alone || j.Crashes < maxCrashes {
+		l.makeReady(t)
+		return
+	}
+	t.lastErr = attemptError{class: plan.ClassCrashed, worker: x.worker.Worker, attempt: t.tries}
+	what := "planning"
+	if k := t.work; k.plan != nil {
+		what = "stage " + plan.Label(j.Plan, k.stage)
+	}
+	l.failJobBy(t, fmt.Sprintf("%s crashed a worker %d times while it ran there alone; the last time, %s", what, j.Crashes, crashOf(x.worker)))
+}
+
+// crashOf describes a worker's last crash.
+func crashOf(w *workers.Worker) string {
+	return fmt.Sprintf("the process of worker %s %s", w.Worker, w.Crash.Reason)
+}
+
+// isolating returns the lease that has a worker to itself, or nil.
+func (l *Ledger) isolating(w *workers.Worker) *lease {
+	if w.Leases == 1 && l.loads[w].leases[0].alone {
+		return l.loads[w].leases[0]
+	}
+	return nil
+}
+
+// endless reports whether a lease may never end, because it waits for a stream's input.
+func (x *lease) endless() bool {
+	k := x.task.work
+	return k.isSerial() || k.kind == plan.KindPlan && k.job.Settings.Stream
+}
+
+// endLongIsolation takes a worker back from an isolated lease that may never end: a stream's, or one
+// without progress. The batch runs again beside others. Its time doubles with each crash, so that a
+// slow crash is counted in the end.
+func (l *Ledger) endLongIsolation(w *workers.Worker) {
+	x := l.isolating(w)
+	if x == nil || x.duplicate || x.task.work.commits() { // a commit that stops leaves the output half replaced
+		return
+	}
+	const mostDoublings = 16
+	doublings := min(x.task.crashes, mostDoublings)
+	long := l.silentFor(x) > l.cfg.Stuck<<doublings
+	if x.endless() {
+		long = l.now.Sub(x.granted) > l.cfg.Fleet.Lease<<doublings
+	}
+	if long {
+		x.task.isolated = false
+		l.end(x, preempted, "the batch has run alone for long, without a crash")
+	}
+}
+
+// evictStreams gives a reserved worker to an isolated batch if only streams run there. The streams
+// continue from their checkpoints.
+func (l *Ledger) evictStreams(w *workers.Worker) {
+	h := l.loads[w]
+	j := h.reservation.job
+	stays := func(x *lease) bool { return !x.endless() || x.alone }
+	if j == nil || w.Demand() == workers.NoDemand || slices.ContainsFunc(h.leases, stays) {
+		return
+	}
+	waits := func(t *task) bool { return t.isolated && l.leasable(t) && l.fit(t, w).Kind == why.Alone }
+	i := slices.IndexFunc(j.work.ready, waits)
+	if i < 0 {
+		return
+	}
+	t := j.work.ready[i]
+	l.endAll(w, func(*lease) bool { return true }, func(x *lease) { l.end(x, preempted, "another batch must run alone") })
+	l.grant(t, w)
+}

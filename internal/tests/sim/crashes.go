@@ -1,0 +1,28 @@
+package sim
+
+import (
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// crashed notes that a worker's attempts end in a crash. In a world without faults the leader always
+// learns of the crash, so these attempts can't justify a job's failure. Elsewhere they may be lost.
+func (b *checker) crashed(k *worker) {
+	for _, a := range k.attempts {
+		if b.w.params.faultless && a.run.class == plan.ClassExpired {
+			a.run.class = plan.ClassCrashed
+		}
+	}
+}
+
+// checkCrash checks that a crash counts only against a job that can cause it.
+func (b *checker) checkCrash(id plan.JobID, f *facts.RangeCrashed) {
+	if !f.Alone {
+		return
+	}
+	j := b.jobs[id]
+	j.crashes++
+	if b.w.params.faultless && !j.def.kills() && !j.def.fixed {
+		b.fail("a crash counts against job %d, which has no record that causes one", id)
+	}
+}

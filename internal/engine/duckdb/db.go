@@ -31,6 +31,7 @@ type DB struct {
 	lock     sync.Mutex // held while a query runs
 	streams  streams
 	prepared map[string]*statement // by query; never nil
+	watchdog watchdog
 }
 
 // statement is a prepared query.
@@ -57,7 +58,7 @@ func Open() (*DB, error) {
 		bindings.Close(&d.db)
 		return nil, &Error{Kind: KindInternal, Message: "DuckDB refused a connection"}
 	}
-	return d, d.Exec(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+profiled+"'")
+	return d, d.exec(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+profiled+"'")
 }
 
 // Lock applies the options. Afterwards the instance reads only the allowed folders, and
@@ -82,8 +83,12 @@ func (d *DB) Lock(ctx context.Context, o Options) error {
 	return d.Exec(ctx, statements+"SET enable_external_access = false; SET lock_configuration = true")
 }
 
-// Close ends the instance and frees all that it has. No query may be running.
+// Close ends the instance and frees all that it has. No query may be running. An instance with an
+// abandoned statement stays open, because that statement still runs.
 func (d *DB) Close() error {
+	if d.Abandoned() {
+		return nil
+	}
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	d.forget()
@@ -108,8 +113,28 @@ func (d *DB) forget() {
 	}
 }
 
+// Abandoned reports whether a statement has exceeded its Limits. The instance can't be used any more.
+func (d *DB) Abandoned() bool { return d.watchdog.abandoned != nil }
+
+// limited calls do within the context's Limits, unless the instance is locked.
+func (d *DB) limited(ctx context.Context, do func()) error {
+	if d.threads > 0 && !d.Abandoned() {
+		do()
+		return nil
+	}
+	return d.watchdog.run(ctx, do)
+}
+
 // Exec runs one or several trusted statements.
 func (d *DB) Exec(ctx context.Context, statements string) error {
+	var err error
+	if abandoned := d.limited(ctx, func() { err = d.exec(ctx, statements) }); abandoned != nil {
+		return abandoned
+	}
+	return err
+}
+
+func (d *DB) exec(ctx context.Context, statements string) error {
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	defer d.interruptOn(ctx)()
@@ -125,6 +150,15 @@ func (d *DB) Exec(ctx context.Context, statements string) error {
 // Rows returns all rows of a small query as text. The arguments are bound as VARCHAR. NULL is the
 // empty string, and other types are spelled as in Arrow.
 func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
+	var rows [][]string
+	var err error
+	if abandoned := d.limited(ctx, func() { rows, err = d.rows(ctx, query, args) }); abandoned != nil {
+		return nil, abandoned
+	}
+	return rows, err
+}
+
+func (d *DB) rows(ctx context.Context, query string, args []string) ([][]string, error) {
 	result, err := d.query(ctx, query, args, len(args) > 0) // queries with arguments are few, and recur
 	if err != nil {
 		return nil, err

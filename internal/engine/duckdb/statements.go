@@ -24,7 +24,10 @@ func Statements(ctx context.Context, tables, query string) ([]string, error) {
 	}
 	// The parentheses let a single query through, and nothing else.
 	const prepare = "PREPARE made AS "
-	failed := db.Exec(ctx, prepare+"(\n"+strings.TrimRight(query, "; \t\r\n")+"\n)")
+	var failed error
+	if err := db.watchdog.run(ctx, func() { failed = db.exec(ctx, prepare+"(\n"+strings.TrimRight(query, "; \t\r\n")+"\n)") }); err != nil {
+		return nil, err
+	}
 	if failed != nil {
 		_ = db.Exec(ctx, "ROLLBACK") // the log can't be read before
 	}

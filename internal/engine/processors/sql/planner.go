@@ -28,7 +28,10 @@ func OpenPlanner() (*Planner, error) {
 
 // Close ends the planner.
 func (p *Planner) Close() error {
-	if p.engine == nil || len(p.drops) > 0 && p.Exec(context.Background(), strings.Join(p.drops, "; ")) != nil {
+	if p.engine == nil || p.Abandoned() {
+		return p.DB.Close()
+	}
+	if len(p.drops) > 0 && p.Exec(context.Background(), strings.Join(p.drops, "; ")) != nil {
 		return p.DB.Close()
 	}
 	return p.engine.keepSpare(p.DB)
@@ -61,7 +64,7 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 			valued[sqlname.Fold(c.GetName())] = valued[sqlname.Fold(c.GetName())] || c.GetType() != NoType
 		}
 	}
-	columns, err := p.Describe(ctx, strings.Join(selects, " UNION ALL BY NAME "))
+	columns, err := p.Describe(duckdb.WithoutLimit(ctx), strings.Join(selects, " UNION ALL BY NAME "))
 	for _, c := range columns {
 		if !valued[sqlname.Fold(c.GetName())] {
 			c.Type = "VARCHAR"
@@ -76,7 +79,7 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 // DescribeParquet returns the columns of the first Parquet file, or those of all files if byName is
 // set.
 func (p *Planner) DescribeParquet(ctx context.Context, paths []string, byName bool) ([]*pb.Column, error) {
-	columns, err := p.Describe(ctx, fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", pathList(paths), byName))
+	columns, err := p.Describe(duckdb.WithoutLimit(ctx), fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", pathList(paths), byName))
 	if err != nil {
 		return nil, processor.Fatal("%s: %v", paths[0], err)
 	}

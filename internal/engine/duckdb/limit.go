@@ -1,0 +1,102 @@
+package duckdb
+
+import (
+	"context"
+	"fmt"
+	"runtime"
+	"syscall"
+	"time"
+)
+
+// DuckDB can't be interrupted while it parses or binds a statement, and a short text can make that take
+// for ever: each level of CASE x WHEN … WHEN … doubles the work. So a statement that only plans runs in
+// a goroutine of its own, which is abandoned at a limit. Only the end of the process stops that goroutine.
+
+// Limits are the limits of each statement of an instance before DB.Lock.
+type Limits struct {
+	// Time is the longest duration; 0 for no limits at all.
+	Time time.Duration
+	// MemoryBytes is how much the process's peak memory may grow; 0 for no limit.
+	MemoryBytes int64
+	// Exceeded is called before the statement returns its error. It may be nil.
+	Exceeded func(error)
+}
+
+// DefaultLimits apply without WithLimits. Usual statements take milliseconds.
+var DefaultLimits = Limits{Time: 10 * time.Second, MemoryBytes: 1 << 30}
+
+type limitsKey struct{}
+
+// WithLimits sets the limits of the statements that run in a context.
+func WithLimits(ctx context.Context, l Limits) context.Context {
+	return context.WithValue(ctx, limitsKey{}, l)
+}
+
+// WithoutLimit is for a statement that reads files, or grows with their number. It must not contain a user's query.
+func WithoutLimit(ctx context.Context) context.Context { return WithLimits(ctx, Limits{}) }
+
+// checkEvery is the interval at which the limits are checked.
+const checkEvery = 50 * time.Millisecond
+
+// watchdog applies the limits to the statements of one instance.
+type watchdog struct {
+	abandoned error // why a statement was abandoned; it still holds the instance
+}
+
+// run calls do, and returns an error if it was abandoned. The caller must then ignore do's results.
+func (w *watchdog) run(ctx context.Context, do func()) error {
+	l, given := ctx.Value(limitsKey{}).(Limits)
+	if !given {
+		l = DefaultLimits
+	}
+	switch {
+	case w.abandoned != nil:
+		return w.abandoned
+	case l.Time == 0:
+		do()
+		return nil
+	}
+	done := make(chan any, 1)
+	go func() {
+		defer func() { done <- recover() }()
+		do()
+	}()
+	if exceeded := l.await(done); exceeded != "" {
+		w.abandoned = &Error{KindQuery, "DuckDB needs more than " + exceeded + " to plan the query: simplify it. " +
+			"The usual cause is deep nesting: each level of CASE x WHEN … or of a macro can double the work"}
+		if l.Exceeded != nil {
+			l.Exceeded(w.abandoned)
+		}
+	}
+	return w.abandoned
+}
+
+// await waits for the end of a statement, and repeats its panic. It returns the limit that was exceeded first, or "".
+func (l Limits) await(done <-chan any) (exceeded string) {
+	check, before := time.NewTicker(checkEvery), peakMemory()
+	defer check.Stop()
+	for range l.Time / checkEvery { // counting leaves out the time for which the process was suspended
+		select {
+		case panicked := <-done:
+			if panicked != nil {
+				panic(panicked)
+			}
+			return ""
+		case <-check.C:
+		}
+		if l.MemoryBytes > 0 && peakMemory()-before > l.MemoryBytes {
+			return fmt.Sprintf("%d MiB", l.MemoryBytes>>20)
+		}
+	}
+	return l.Time.String()
+}
+
+// peakMemory returns the most memory that the process has had, in bytes.
+func peakMemory() int64 {
+	var usage syscall.Rusage
+	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &usage) // it fails only for wrong arguments
+	if runtime.GOOS == "darwin" {
+		return usage.Maxrss
+	}
+	return usage.Maxrss << 10
+}

@@ -1,0 +1,31 @@
+//go:build cgo
+
+package duckdb
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+// The statement is small enough to end by itself, because its goroutine can't be stopped.
+func TestPlanningIsAbandonedAtItsLimit(t *testing.T) {
+	const levels = 8
+	query := "SELECT " + strings.Repeat("CASE ", levels) + "a" + strings.Repeat(" WHEN 1 THEN 1 WHEN 2 THEN 2 END", levels) + " FROM range(1) t(a)"
+	db, err := Open()
+	if err != nil {
+		t.Fatal(err)
+	}
+	var told error
+	ctx := WithLimits(t.Context(), Limits{Time: time.Nanosecond, Exceeded: func(err error) { told = err }})
+	if _, err := db.Rows(WithoutLimit(ctx), "SELECT 1"); err != nil {
+		t.Errorf("without a limit: %v", err)
+	}
+	_, err = db.Describe(ctx, query)
+	if kind, _ := KindOf(err); kind != KindQuery || told != err || !strings.Contains(err.Error(), "more than 1ns to plan") {
+		t.Fatalf("Describe = %v, and Exceeded got %v", err, told)
+	}
+	if again := db.Exec(t.Context(), "SELECT 1"); again != err || db.Close() != nil {
+		t.Errorf("the next statement returns %v", again)
+	}
+}

@@ -20,6 +20,8 @@ type Config struct {
 	// Bind is the "host:port" to listen on, for both UDP and TCP. Port 0 picks a free port. An
 	// empty host means all addresses.
 	Bind string
+	// Ports are the open ports at Bind. If they are nil, Start opens them. The member closes them at its end.
+	Ports *Ports
 	// Advertise is the address that other members use: "host:port", or "host" for the
 	// listening port. If it is empty, AdvertisedHost chooses one.
 	Advertise string

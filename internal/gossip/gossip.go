@@ -90,10 +90,13 @@ func (g *Gossip) start(ctx context.Context) error {
 	}
 	c := *g.profile.base
 	c.Logger = log.New(libraryLog{g}, "", 0)
-	t, port, err := listen(g.alive, bind.Addr(), bind.Port(), c.Logger, g.log)
-	if err != nil {
-		return err
+	ports := g.config.Ports
+	if ports == nil {
+		if ports, err = bindPorts(bind); err != nil {
+			return err
+		}
 	}
+	t, port := newTransport(g.alive, ports, g.log), ports.number()
 	advertised = netip.AddrPortFrom(advertised.Addr(), cmp.Or(advertised.Port(), port))
 	g.own = []netip.AddrPort{advertised, netip.AddrPortFrom(bind.Addr(), port)}
 	c.Name = gossipName(g.config.Name, g.config.Incarnation)
@@ -107,7 +110,6 @@ func (g *Gossip) start(ctx context.Context) error {
 		c.Keyring = g.keys.ring
 	}
 	if g.list, err = memberlist.Create(&c); err != nil {
-		g.end()      // drops the accepted connections, because Shutdown waits for them
 		t.Shutdown() //nolint:errcheck // it never fails
 		return fmt.Errorf("gossip: %w", err)
 	}

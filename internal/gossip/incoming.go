@@ -4,6 +4,7 @@ import (
 	"errors"
 	"log/slog"
 	"net"
+	"time"
 
 	"github.com/millrace/millrace/internal/connlimit"
 )
@@ -22,26 +23,30 @@ var errStreamTooLarge = errors.New("the message is larger than any list of membe
 // StreamCh delivers incoming connections to memberlist.
 func (t *transport) StreamCh() <-chan net.Conn { return t.streams }
 
-// Shutdown closes the ports.
-func (t *transport) Shutdown() error {
-	defer t.stopLimiting() // last, because Shutdown waits until every accepted connection is received
-	return t.NetTransport.Shutdown()
-}
+// acceptPause is the pause after a failed accept, as when the process has no file descriptor left.
+const acceptPause = 100 * time.Millisecond
 
-// limitStreams passes accepted connections to memberlist until stop is closed.
-func (t *transport) limitStreams(stop <-chan struct{}, log *slog.Logger) {
+// acceptStreams passes connections to memberlist until stop is closed.
+func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 	all := connlimit.NewPool(min(maxStreams, connlimit.MaxFiles()/8), log, "too many gossip connections: the host with the most loses its oldest")
 	large := connlimit.NewPool(maxLargeStreams, log, "too many large gossip messages: the host with the most loses its oldest")
 	for {
-		select {
-		case c := <-t.NetTransport.StreamCh():
+		c, err := t.ports.tcp.Accept()
+		if err != nil {
 			select {
-			case t.streams <- &incoming{Conn: c, large: large, releases: []func(){all.Add(c)}}:
-			case <-t.ctx.Done():
-				c.Close()
+			case <-time.After(acceptPause):
+				continue
+			case <-stop:
+				return
 			}
+		}
+		in := &incoming{Conn: c, large: large, releases: []func(){all.Add(c)}}
+		select {
+		case t.streams <- in:
+		case <-t.ctx.Done():
+			in.Close()
 		case <-stop:
-			return
+			in.Close()
 		}
 	}
 }

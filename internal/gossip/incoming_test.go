@@ -3,7 +3,6 @@ package gossip
 import (
 	"errors"
 	"io"
-	"log"
 	"net"
 	"net/netip"
 	"testing"
@@ -12,10 +11,11 @@ import (
 // The test reads connections as memberlist does before it checks the key.
 func TestIncomingStreamsAreLimited(t *testing.T) {
 	host := netip.MustParseAddr("127.0.0.1")
-	transport, port, err := listen(t.Context(), host, 0, log.New(io.Discard, "", 0), testLog(t, nil))
+	ports, err := bindPorts(netip.AddrPortFrom(host, 0))
 	if err != nil {
 		t.Fatal(err)
 	}
+	transport, port := newTransport(t.Context(), ports, testLog(t, nil)), ports.number()
 	defer transport.Shutdown()
 	call := func(bytes int64) (net.Conn, error) {
 		caller, err := net.Dial("tcp", netip.AddrPortFrom(host, port).String())

@@ -86,7 +86,7 @@ func (p *pipe) StreamCh() <-chan net.Conn { return nil }
 // DialTimeout connects to the member.
 func (p *pipe) DialTimeout(string, time.Duration) (net.Conn, error) {
 	here, there := net.Pipe()
-	go func() { p.to.streams <- there }() // bypasses the limits of limitStreams
+	go func() { p.to.streams <- there }() // bypasses the limits of acceptStreams
 	return here, nil
 }
 

@@ -1,53 +1,96 @@
 package gossip
 
 import (
+	"bytes"
 	"context"
-	"fmt"
-	"log"
+	"errors"
 	"log/slog"
 	"net"
-	"net/netip"
-	"strconv"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
 )
 
-// bindTries is the number of attempts to pick a port that is free for both TCP and UDP.
-const bindTries = 20
-
-// transport wraps memberlist's network transport. It limits incoming connections, and closes
-// outgoing ones when ctx ends.
+// transport is memberlist's access to the network. Unlike memberlist's own, it works on open ports,
+// limits incoming connections, and closes outgoing ones when ctx ends.
 type transport struct {
-	*memberlist.NetTransport
-	ctx          context.Context
-	streams      chan net.Conn // incoming connections that are within the limits
-	stopLimiting func()
+	ports   *Ports
+	ctx     context.Context
+	packets chan *memberlist.Packet
+	streams chan net.Conn // incoming connections that are within the limits
+
+	stop      context.CancelFunc // ends the receivers
+	receivers sync.WaitGroup
 }
 
-// listen binds to an address, or to all addresses if bind is the zero Addr. It returns the
-// bound port.
-func listen(ctx context.Context, bind netip.Addr, port uint16, logger *log.Logger, warnings *slog.Logger) (*transport, uint16, error) {
-	host := ""
-	if bind.IsValid() {
-		host = bind.String()
+// newTransport starts to receive on the ports.
+func newTransport(ctx context.Context, ports *Ports, warnings *slog.Logger) *transport {
+	open, stop := context.WithCancel(context.Background())
+	t := &transport{ports: ports, ctx: ctx, packets: make(chan *memberlist.Packet), streams: make(chan net.Conn), stop: stop}
+	t.receivers.Go(func() { t.receivePackets(open.Done()) })
+	t.receivers.Go(func() { t.acceptStreams(open.Done(), warnings) })
+	return t
+}
+
+// Shutdown closes the ports.
+func (t *transport) Shutdown() error {
+	t.stop()
+	t.ports.Close()
+	t.receivers.Wait()
+	return nil
+}
+
+// FinalAdvertiseAddr returns the configured address, which Start has resolved.
+func (t *transport) FinalAdvertiseAddr(host string, port int) (net.IP, int, error) {
+	ip := net.ParseIP(host)
+	if ip == nil {
+		return nil, 0, &net.AddrError{Err: "not an address that can be advertised", Addr: host}
 	}
-	c := &memberlist.NetTransportConfig{BindAddrs: []string{host}, BindPort: int(port), Logger: logger}
-	tries := 1
-	if port == 0 {
-		tries = bindTries
+	if short := ip.To4(); short != nil {
+		ip = short
 	}
-	var err error
-	for range tries {
-		var t *memberlist.NetTransport
-		if t, err = memberlist.NewNetTransport(c); err == nil {
-			open, stop := context.WithCancel(context.Background())
-			limited := &transport{t, ctx, make(chan net.Conn), stop}
-			go limited.limitStreams(open.Done(), warnings)
-			return limited, uint16(t.GetAutoBindPort()), nil
+	return ip, port, nil
+}
+
+// PacketCh delivers incoming packets to memberlist.
+func (t *transport) PacketCh() <-chan *memberlist.Packet { return t.packets }
+
+func (t *transport) receivePackets(stop <-chan struct{}) {
+	buffer := make([]byte, 1<<16) // holds any UDP packet
+	for {
+		n, from, err := t.ports.udp.ReadFrom(buffer)
+		if errors.Is(err, net.ErrClosed) {
+			return
+		}
+		if err != nil || n == 0 {
+			continue
+		}
+		select {
+		case t.packets <- &memberlist.Packet{Buf: bytes.Clone(buffer[:n]), From: from, Timestamp: time.Now()}:
+		case <-stop:
+			return
 		}
 	}
-	return nil, 0, fmt.Errorf("gossip on %s: %w", net.JoinHostPort(host, strconv.Itoa(int(port))), err)
+}
+
+// WriteTo sends a packet, and returns the time at which it was sent.
+func (t *transport) WriteTo(packet []byte, address string) (time.Time, error) {
+	to, err := net.ResolveUDPAddr("udp", address)
+	if err == nil {
+		_, err = t.ports.udp.WriteTo(packet, to)
+	}
+	return time.Now(), err
+}
+
+// WriteToAddress is WriteTo.
+func (t *transport) WriteToAddress(packet []byte, a memberlist.Address) (time.Time, error) {
+	return t.WriteTo(packet, a.Addr)
+}
+
+// DialTimeout is DialAddressTimeout.
+func (t *transport) DialTimeout(address string, timeout time.Duration) (net.Conn, error) {
+	return t.DialAddressTimeout(memberlist.Address{Addr: address}, timeout)
 }
 
 // DialAddressTimeout connects to another member. Memberlist dials only with this method.

@@ -129,21 +129,22 @@ var mayImport = map[string][]string{
 	"internal/engine/processor": {"api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
-	"internal/joblog":    {"internal/store", "api"},
-	"internal/store":     {"api"},
-	"internal/gossip":    {"internal/connlimit", "api"},
-	"internal/identity":  {"internal/mtls", "internal/connlimit", "api"},
-	"internal/telemetry": {"internal/identity", "internal/connlimit"},
-	"internal/connlimit": {},
-	"internal/factsv1":   {"api"},
-	"internal/protolist": {},
-	"internal/sqlname":   {},
-	"api":                {"internal/mtls", "internal/sqlname"},
-	"internal/mtls":      {},
+	"internal/joblog":     {"internal/store", "api"},
+	"internal/store":      {"api"},
+	"internal/gossip":     {"internal/connlimit", "api"},
+	"internal/identity":   {"internal/mtls", "internal/connlimit", "api"},
+	"internal/telemetry":  {"internal/identity", "internal/connlimit"},
+	"internal/connlimit":  {},
+	"internal/supervisor": {},
+	"internal/factsv1":    {"api"},
+	"internal/protolist":  {},
+	"internal/sqlname":    {},
+	"api":                 {"internal/mtls", "internal/sqlname"},
+	"internal/mtls":       {},
 }
 
 var (
-	base      = []string{"internal/store", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "api"}
+	base      = []string{"internal/store", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "api"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
 	testTools = []string{"internal/tests", "scripts"}

@@ -52,7 +52,11 @@
 //
 // Each batch calls its function from one goroutine, and the function must call emit from that
 // goroutine. Several batches run at once, so shared state needs a lock. A panic fails the batch,
-// and the error shows the stack. A panic in a goroutine that the function started ends the worker.
+// and the error shows the stack. A panic in a goroutine that the function started crashes the worker's
+// process, and so does os.Exit. The worker restarts it, and fails the job after three such crashes.
+//
+// A worker runs the program twice, as a supervisor and as its child. So the code before cli.Main runs
+// in both, and again after each crash.
 package worker
 
 import (

@@ -199,8 +199,7 @@ func TestSleepingWorker(t *testing.T) {
 		q := g.next()
 		held[q.worker] = q
 	}
-	sleeper := c.members["w1"].cmd
-	c.signal(sleeper, syscall.SIGSTOP)
+	c.signalWorker("w1", syscall.SIGSTOP)
 	held["w2"].pass()
 	again := g.next()
 	for again.line != held["w1"].line { // other lines may come first
@@ -211,7 +210,7 @@ func TestSleepingWorker(t *testing.T) {
 		t.Errorf("%s runs %q, which w1 held", again.worker, again.line)
 	}
 	again.pass()
-	c.signal(sleeper, syscall.SIGCONT)
+	c.signalWorker("w1", syscall.SIGCONT)
 	g.leaves(held["w1"]) // it learns that its lease is gone
 	c.attached("w1")
 	g.opens()
@@ -221,8 +220,8 @@ func TestSleepingWorker(t *testing.T) {
 		t.Errorf("counted %+v", j)
 	}
 
-	c.signal(c.members["w2"].cmd, syscall.SIGSTOP)
-	defer c.signal(c.members["w2"].cmd, syscall.SIGCONT)
+	c.signalWorker("w2", syscall.SIGSTOP)
+	defer c.signalWorker("w2", syscall.SIGCONT)
 	more := c.asks("more", 2)
 	c.has(more, "more", 2) // w1 has run it
 }

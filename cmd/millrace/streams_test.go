@@ -72,9 +72,9 @@ func (c *cluster) injectFault(r *rand.Rand, kafka, postgres *testservers.Server,
 		c.start(fmt.Sprint("fresh", fresh), "--slots", "4") // a stream keeps its slot until it ends
 		return "killed " + name
 	case 1:
-		c.signal(c.members[name].cmd, syscall.SIGSTOP)
+		c.signalWorker(name, syscall.SIGSTOP)
 		wait()
-		c.signal(c.members[name].cmd, syscall.SIGCONT)
+		c.signalWorker(name, syscall.SIGCONT)
 		return fmt.Sprintf("stopped %s for %v", name, pause)
 	case 2:
 		listen, gossip := c.server(), c.gossip()

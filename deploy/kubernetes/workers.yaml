@@ -69,7 +69,8 @@ spec:
           readinessProbe:
             tcpSocket: {port: gossip-tcp}
             periodSeconds: 2
-          # Slots and memory for batches follow from the limits.
+          # Slots and memory for batches follow from the limits. If a job exceeds that memory by
+          # a third, the worker restarts its child process before the pod reaches its limit.
           resources:
             requests: {cpu: "2", memory: 4Gi}
             limits: {cpu: "4", memory: 8Gi}

@@ -48,6 +48,15 @@ groups:
             not mounted, a program of another version. They are tried again now and then; mend
             them, or drain them.
 
+      - alert: MillraceWorkersCrash
+        expr: sum(increase(millrace_worker_crashes_total[15m])) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: Jobs keep crashing the processes of workers
+          description: >-
+            The workers restart them, but each crash interrupts other batches. `millrace list` shows
+            the failed jobs and their owners, and the workers' logs have the causes.
+
       - alert: MillraceBatchesFail
         expr: sum without (outcome) (rate(millrace_batch_failures_total[15m])) > rate(millrace_batches_done_total[15m])
         for: 15m

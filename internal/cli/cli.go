@@ -38,6 +38,7 @@ import (
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/runner/output"
+	"github.com/millrace/millrace/internal/supervisor"
 	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/worker"
 )
@@ -115,6 +116,9 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	a.functions = registry
 	ctx, stop := a.untilSignal()
 	defer stop()
+	if supervisor.IsChild() {
+		return a.childMain(ctx)
+	}
 	root := a.root()
 	defer func() { a.flushTraces() }()
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.

@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
-	"runtime/debug"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -17,9 +16,7 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/embedded"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
-	"github.com/millrace/millrace/internal/store/open"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/server"
 	"github.com/millrace/millrace/worker/session"
@@ -33,6 +30,9 @@ gossip address, and logs to standard error.
 
 Jobs can use only the files below --data-root and the programs listed with
 --allow-command. All workers should see the same files at the same paths.
+
+Batches run in a child process. If a job crashes it, or it exceeds --max-memory
+by a third (at least 768 MiB), the worker starts another within a second.
 
 The first Ctrl-C or SIGTERM drains the worker: it takes no new batches, waits up
 to --drain-within for running ones, hands back the rest, and exits. A second
@@ -79,7 +79,7 @@ func (a *app) workerCommand() *cobra.Command {
 			panic(err)
 		}
 	}
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.runWorker(cmd.Context(), config) }
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.superviseWorker(cmd.Context(), config) }
 	return cmd
 }
 
@@ -142,43 +142,7 @@ func (a *app) workerConfig(c *server.Config) error {
 	if a.configFile != "" {
 		c.Programs.Secrets = []string{a.configFile}
 	}
-	c.OpenStore = open.Store
-	c.Functions, c.Version = a.functions, Version
-	return nil
-}
-
-func (a *app) runWorker(ctx context.Context, c *server.Config) error {
-	logger, flush := a.processLogger()
-	defer flush()
-	if err := a.workerConfig(c); err != nil {
-		return err
-	}
-	c.Logger = logger
-	var err error
-	if c.Token, err = readToken(c.Token); err != nil {
-		return err
-	}
-	duckdb.SetCeiling(c.MemoryBytes)
-	if os.Getenv("GOMEMLIMIT") == "" {
-		debug.SetMemoryLimit(max(c.MemoryBytes/2, minGoMemory)) // Go gets half of --max-memory; the rest is for DuckDB
-		if os.Getenv("GOGC") == "" {
-			debug.SetGCPercent(workerGC)
-		}
-	}
-	a.drains.Store(true)
-	s, err := server.New(ctx, *c)
-	if err != nil {
-		return startError(ctx, err)
-	}
-	err = a.printStartupValues([]startupValue{{"name", s.Name()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
-	if err != nil {
-		return failed(err)
-	}
-	defer context.AfterFunc(ctx, func() { s.Drain(0) })()
-	err = s.Run(a.stopNow)
-	if err != nil || a.stopNow.Err() != nil {
-		return a.stopError(a.stopNow, err)
-	}
+	c.Version = Version
 	return nil
 }
 
@@ -210,8 +174,3 @@ func startError(ctx context.Context, err error) error {
 	}
 	return &exitError{statusUsage, err}
 }
-
-// workerGC is the garbage collection target (GOGC) of `millrace worker`. It is higher than in
-// `millrace run`, because a dedicated worker can afford more memory in exchange for fewer
-// collections.
-const workerGC = 400

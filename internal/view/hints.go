@@ -55,6 +55,8 @@ func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
 		return "if status 1 is not an error, as with grep when nothing matches, add --ok-exit 0,1"
 	case status > 0 && usageError.MatchString(f.GetDetail()):
 		return `check the program's arguments: it gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`
+	case strings.Contains(f.GetMessage(), " crashed a worker "):
+		return "that worker's log has the details; in a query, look for very deep JSON and deeply nested expressions"
 	case f.GetAfterSource():
 		if spec.GetLimits().GetMaxBad() != "" && strings.HasPrefix(f.GetMessage(), "a batch failed") {
 			return "--max-bad applies only while the input is read, and this stage runs after a join, group or sort: " +

@@ -19,12 +19,16 @@ func WorkerTable(workers []*pb.Worker) *Table {
 		{Title: "NAME"}, {Title: "STATE"}, {Title: "SESSION", Optional: 2}, {Title: "GOSSIP", Optional: 2},
 		{Title: "SLOTS", Right: true}, {Title: "RUNNING", Right: true, Optional: 2}, {Title: "WAITING", Right: true, Optional: 5},
 		{Title: "DONE", Right: true, Optional: 4}, {Title: "FAILED", Right: true, Optional: 4},
-		{Title: "ZONE", Optional: 6}, {Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
+		{Title: "CRASHES", Right: true, Optional: 3}, {Title: "ZONE", Optional: 6}, {Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
 	}}
 	for _, w := range workers {
+		crashes := "" // the column is shown only if a worker has crashed
+		if w.GetCrashes() > 0 {
+			crashes = number(w.GetCrashes())
+		}
 		t.Add(w.GetName(), api.ShortName(w.GetState()), opinion(w.GetSessionOpinion()), opinion(w.GetGossipOpinion()),
 			number(w.GetSlots()), number(w.GetRunning()), number(w.GetWaiting()),
-			Grouped(w.GetDone()), Grouped(w.GetFailed()),
+			Grouped(w.GetDone()), Grouped(w.GetFailed()), crashes,
 			w.GetZone(), Labels(w.GetLabels()), w.GetVersion(), w.GetReason())
 	}
 	return t

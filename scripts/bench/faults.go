@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -10,6 +11,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // Each fault is injected into a job of 20 ms tasks, which runs on three workers with one slot each.
@@ -64,7 +67,15 @@ func (c *cluster) killLeader() error {
 func (c *cluster) kill(name string) error { return c.worker(name).Process.Kill() }
 
 func (c *cluster) signal(name string, signal syscall.Signal) error {
-	return c.worker(name).Process.Signal(signal)
+	supervisor := c.worker(name).Process
+	if signal != syscall.SIGSTOP && signal != syscall.SIGCONT { // only these two don't reach the child
+		return supervisor.Signal(signal)
+	}
+	children, err := longtest.Children(supervisor.Pid)
+	for _, pid := range children {
+		err = errors.Join(err, syscall.Kill(pid, signal))
+	}
+	return errors.Join(err, supervisor.Signal(signal))
 }
 
 func (c *cluster) worker(name string) *exec.Cmd {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // Each round of the leases benchmark warms up for leaseWarm, and then counts finished leases for
@@ -102,7 +103,11 @@ func (c *cluster) usage() (leases int64, ticks int, err error) {
 		processes[0] = c.leader.Process.Pid
 	}
 	for _, cmd := range c.workers {
-		processes = append(processes, cmd.Process.Pid)
+		children, err := longtest.Children(cmd.Process.Pid)
+		if err != nil {
+			return 0, 0, err
+		}
+		processes = append(append(processes, cmd.Process.Pid), children...)
 	}
 	for _, pid := range processes {
 		n, err := processorTicks(pid)

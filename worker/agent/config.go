@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/stream/network"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/supervisor"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -49,6 +50,8 @@ type Config struct {
 	Version string
 	// Incarnation numbers the process, and is higher at every start. Default: the time of New.
 	Incarnation uint64
+	// Supervisor restarts the worker's process after a crash; nil if there is none.
+	Supervisor *supervisor.Child
 	// Console is the standard input and output for streams; may be nil.
 	Console *Console
 	// ProgramOutput receives the standard error of programs as they write it; may be nil.

@@ -45,7 +45,7 @@ func fence(f *pb.Fence) session.Fence {
 func (a *Agent) send(m session.Message) {
 	a.link.queue(func(request *pb.SessionRequest) {
 		if m.Attach != nil {
-			request.Attach = a.encodeAttach(m.Attach)
+			request.Attach = a.addCrash(a.encodeAttach(m.Attach))
 		}
 		if m.Credit > 0 {
 			if request.Credit == nil {

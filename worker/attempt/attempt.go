@@ -38,7 +38,8 @@ import (
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
-// Causes of a cancelled attempt, given to the context that it runs in.
+// Causes of a cancelled attempt, given to the context that it runs in. A *processor.Failure is a cause
+// too, and becomes the outcome.
 var (
 	// ErrRevoked means that the coordinator took the lease back.
 	ErrRevoked = errors.New("the lease was revoked")
@@ -150,6 +151,15 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 		outcome.Class, outcome.Failure = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, bad
 	}
 	return outcome
+}
+
+// Unfinished returns the outcome of an attempt whose context has ended, without waiting for the attempt.
+func (r *Runner) Unfinished(ctx context.Context, lease *pb.Lease, job *pb.JobContext) *pb.Outcome {
+	class, failure := r.classify(ctx, nil, lease, job)
+	return &pb.Outcome{
+		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: class,
+		Failure: api.ClipFailure(withInput(failure, nil, lease)), Elapsed: durationpb.New(time.Nanosecond), // it has started
+	}
 }
 
 // Proof returns the authorization for the store calls of a lease.
@@ -346,7 +356,10 @@ func collectedFormat(lease *pb.Lease, job *pb.JobContext) pb.Format {
 // classify returns the class and the failure for an attempt's error.
 func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *pb.JobContext) (pb.OutcomeClass, *pb.Failure) {
 	failure, classified := errors.AsType[*processor.Failure](err)
-	switch cause := context.Cause(ctx); {
+	cause := context.Cause(ctx)
+	switch stopped, byFailure := errors.AsType[*processor.Failure](cause); {
+	case byFailure:
+		return stopped.Class, stopped.Detail
 	case errors.Is(cause, ErrTimeout):
 		what, whose := "the batch", "that the job allows"
 		if lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN {

@@ -15,10 +15,11 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/supervisor"
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
-// Config configures a worker process.
+// Config configures a worker process. A supervisor passes it to its child as JSON.
 type Config struct {
 	// Name is the worker's name: 1 to 63 bytes, unique in the cluster. Default: the host name and a
 	// random suffix.
@@ -45,6 +46,8 @@ type Config struct {
 	// The certificate and the gossip keys are stored in the user's state folder. After the
 	// exchange, the token may expire.
 	Token string
+	// CertFolder holds the certificate that the worker gets for a token. Reserve sets it.
+	CertFolder string
 	// Insecure allows access from other machines without TLS or a gossip key.
 	Insecure bool
 	// Watch has the telemetry addresses.
@@ -77,14 +80,18 @@ type Config struct {
 	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
 	DrainWithin time.Duration
 	// Functions are the Go functions in the binary; may be nil.
-	Functions *function.Registry
+	Functions *function.Registry `json:"-"`
 	// OpenStore opens a store by its address. If it is nil, all store access goes through the
 	// coordinator.
-	OpenStore func(ctx context.Context, address string) (store.Store, error)
+	OpenStore func(ctx context.Context, address string) (store.Store, error) `json:"-"`
 	// Resolve resolves the hosts in Join. Default: the system's resolver.
-	Resolve gossip.Resolver
+	Resolve gossip.Resolver `json:"-"`
 	// Logger gets a line for each state change. Default: slog.Default.
-	Logger *slog.Logger
+	Logger *slog.Logger `json:"-"`
+	// Ports are the open gossip ports. Reserve sets them.
+	Ports *gossip.Ports `json:"-"`
+	// Supervisor restarts this process after a crash; nil if there is none.
+	Supervisor *supervisor.Child `json:"-"`
 
 	spareGossip string // replaces the default of Gossip if another worker has that port
 }

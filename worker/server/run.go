@@ -53,7 +53,7 @@ func (s *Server) Run(parent context.Context) error {
 		s.config.Logger.Info("the worker could not announce that it is leaving", "worker", s.config.Name, "error", err)
 	}
 	stopBackground()
-	return errors.Join(append(faults, withoutCanceled(<-gossiped), <-watched, s.roots.Close(), s.own.release())...)
+	return errors.Join(append(faults, withoutCanceled(<-gossiped), <-watched, s.roots.Close())...)
 }
 
 // follow notifies the agent of a new leader. It uses a goroutine, because gossip must not block.

@@ -27,7 +27,7 @@ type Server struct {
 	config       Config
 	incarnation  uint64
 	keeper       *identity.Keeper // nil without TLS
-	own          *own             // nil without a token
+	own          *identity.Own    // nil without a token
 	roots        *roots.Roots
 	network      *network.Rules
 	coordinators *coordinators
@@ -36,23 +36,14 @@ type Server struct {
 	watched      *telemetry.Server
 }
 
-// New binds the worker's ports, so that its address is known before Run. An error with the code
-// api.Invalid lists all errors in the configuration.
+// New makes a worker from the configuration of a Reservation. An error with the code api.Invalid
+// lists the errors in the configuration.
 func New(ctx context.Context, config Config) (*Server, error) {
-	config, own, err := config.enrol()
-	config = config.withDefaults()
-	s := &Server{incarnation: uint64(time.Now().UnixNano()), own: own}
-	if err == nil {
-		err = config.check()
-	}
-	if err == nil {
-		config, err = config.place(ctx)
-	}
-	s.config = config
-	if err := errors.Join(err, s.open()); err != nil {
+	s := &Server{config: config, incarnation: uint64(time.Now().UnixNano())}
+	if err := s.open(); err != nil {
 		return nil, errors.Join(api.Errorf(api.Invalid, "%v", err), s.release())
 	}
-	err = s.join(ctx)
+	err := s.join(ctx)
 	if err == nil {
 		err = s.makeAgent()
 	}
@@ -64,9 +55,12 @@ func New(ctx context.Context, config Config) (*Server, error) {
 
 // open opens the data roots and certificates, and parses the network rules.
 func (s *Server) open() error {
-	var rootsErr, networkErr, tlsErr error
+	var rootsErr, networkErr, ownErr, tlsErr error
 	s.roots, rootsErr = roots.Open(s.config.DataRoots)
 	s.network, networkErr = network.Parse(s.config.AllowConnect)
+	if s.config.CertFolder != "" {
+		s.own, ownErr = identity.OpenOwn(s.config.CertFolder, nil)
+	}
 	if s.config.TLS.Set() {
 		if s.keeper, tlsErr = identity.Open(s.config.TLS); tlsErr == nil {
 			s.keeper.LogTo(s.config.Logger)
@@ -77,7 +71,7 @@ func (s *Server) open() error {
 			s.config.Logger.Warn("a private file of the worker is in a data folder, where every job can read it: move it", "file", path)
 		}
 	}
-	return errors.Join(rootsErr, networkErr, tlsErr)
+	return errors.Join(rootsErr, networkErr, ownErr, tlsErr)
 }
 
 // secrets returns the absolute paths of the private key and the gossip keys.
@@ -91,18 +85,14 @@ func (s *Server) secrets() []string {
 	return files
 }
 
-// join starts gossip. If that fails on the default port, it tries a free one.
+// join starts gossip.
 func (s *Server) join(ctx context.Context) (err error) {
 	c := &s.config
 	s.gossip, err = gossip.Start(ctx, gossip.Config{
 		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker,
-		Bind: c.Gossip, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
+		Bind: c.Gossip, Ports: c.Ports, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
 		Slots: c.Slots, Zone: c.Zone, Version: c.Version, Resolve: c.Resolve, Logger: c.Logger,
 	})
-	if err != nil && c.spareGossip != "" {
-		c.Gossip, c.spareGossip = c.spareGossip, ""
-		return s.join(ctx)
-	}
 	return err
 }
 
@@ -123,14 +113,14 @@ func (s *Server) makeAgent() (err error) {
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
 		Labels: c.Labels, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,
 		Roots: s.roots, AllowCommands: c.AllowCommands, Programs: &programs, Functions: c.Functions, DrainWithin: c.DrainWithin,
-		Dial: s.dial, OpenStore: c.OpenStore, Logger: c.Logger,
+		Dial: s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor,
 	})
 	return err
 }
 
 // release frees the resources of a failed New.
 func (s *Server) release() error {
-	err := errors.Join(s.roots.Close(), s.own.release())
+	err := s.roots.Close()
 	if s.watched != nil {
 		s.watched.Close()
 	}

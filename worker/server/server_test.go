@@ -140,7 +140,12 @@ func start(t *testing.T, join string, change ...func(*Config)) *hand {
 	for _, c := range change {
 		c(&config)
 	}
-	s, err := New(t.Context(), config)
+	r, err := Reserve(t.Context(), config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(r.Release)
+	s, err := New(t.Context(), r.Config)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -365,7 +370,7 @@ func TestAStoppedWorkerEndsAtOnce(t *testing.T) {
 }
 
 func TestAWrongConfigurationSaysAll(t *testing.T) {
-	_, err := New(t.Context(), Config{
+	_, err := Reserve(t.Context(), Config{
 		Name: "a b", Gossip: "nowhere", DataRoots: []string{"/no/such/folder"}, MemoryBytes: 1, TempBytes: 1,
 		Slots: 1 << 20, Labels: map[string]string{strings.Repeat("x", 100): ""}, Zone: strings.Repeat("z", 64),
 	})
@@ -399,7 +404,7 @@ func TestWhereAWorkerIs(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			test.config.Name, test.config.MemoryBytes, test.config.TempDir = "w", 1<<28, t.TempDir()
-			_, err := New(t.Context(), test.config)
+			_, err := Reserve(t.Context(), test.config)
 			if err == nil || !strings.Contains(err.Error(), test.has) || strings.Contains(err.Error(), test.lack) || strings.Count(err.Error(), "--insecure") > 1 {
 				t.Errorf("want %q, and no %q, in: %v", test.has, test.lack, err)
 			}

@@ -17,23 +17,9 @@ import (
 // ownPrefix and the worker's name form the name of its certificate folder.
 const ownPrefix = "worker-"
 
-// own is the certificate that a worker obtains with a token.
-type own struct {
-	*identity.Own
-	lock *os.File // held while the worker runs, so that two workers never share an identity
-}
-
-// release lets another worker of the same name start.
-func (o *own) release() error {
-	if o == nil {
-		return nil
-	}
-	return o.lock.Close()
-}
-
 // enrol configures a worker that has a token to use its own certificate. After a restart, the
-// worker reuses the certificate and its name.
-func (c Config) enrol() (Config, *own, error) {
+// worker reuses the certificate and its name. The returned lock keeps other workers from sharing them.
+func (c Config) enrol() (Config, *os.File, error) {
 	if c.Token == "" {
 		return c, nil, nil
 	}
@@ -64,11 +50,11 @@ func (c Config) enrol() (Config, *own, error) {
 		_, _ = os.Remove(lock.Name()), os.Remove(dir) // a folder with other files stays
 		return c, nil, errors.Join(fmt.Errorf("--token: %w", err), lock.Close())
 	}
-	c.TLS = cert.Files()
+	c.Token, c.CertFolder, c.TLS = "", dir, cert.Files()
 	if c.GossipKeyFile == "" {
 		c.GossipKeyFile = cert.GossipKeyFile()
 	}
-	return c, &own{cert, lock}, nil
+	return c, lock, nil
 }
 
 // lockCertFolder finds and locks the worker's certificate folder. A worker without a name takes the first

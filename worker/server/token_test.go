@@ -26,22 +26,22 @@ func TestHomesOfWorkers(t *testing.T) {
 		return Config{Token: text}
 	}
 	good := token(identity.Worker, time.Hour)
-	enrol := func() (string, *own) {
-		c, own, err := good.enrol()
+	enrol := func() (string, *os.File) {
+		c, lock, err := good.enrol()
 		if err != nil {
 			t.Fatal(err)
 		}
 		if !c.TLS.Set() || c.GossipKeyFile == "" || c.Name == "" {
 			t.Errorf("it has %+v", c)
 		}
-		return c.Name, own
+		return c.Name, lock
 	}
 	one, first := enrol()
 	two, second := enrol()
 	if one == two {
 		t.Errorf("both are %s", one)
 	}
-	if err := first.release(); err != nil {
+	if err := first.Close(); err != nil {
 		t.Fatal(err)
 	}
 	again, first := enrol()
@@ -64,10 +64,10 @@ func TestHomesOfWorkers(t *testing.T) {
 	refused(certified, "leave out --tls-cert")
 	named.Name = "../w"
 	refused(named, "slash")
-	if err := second.release(); err != nil {
+	if err := second.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if err := first.release(); err != nil {
+	if err := first.Close(); err != nil {
 		t.Fatal(err)
 	}
 	left, err := os.ReadDir(filepath.Join(state, "millrace"))

@@ -50,6 +50,9 @@ type cleaner struct {
 	removed bool // a dead worker's folder was found; read only after done is closed
 }
 
+// Clean removes the folders of dead workers from parent.
+func Clean(parent string) { <-startCleaner(parent).done }
+
 func startCleaner(parent string) *cleaner {
 	c := &cleaner{quit: make(chan struct{}), done: make(chan struct{})}
 	go func() {

@@ -38,7 +38,8 @@ func askFor(ctx context.Context, line string) error {
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
-	if _, err := fmt.Fprintf(conn, "%d %s\n", os.Getpid(), line); err != nil {
+	// The gate knows a worker by the PID of its supervisor.
+	if _, err := fmt.Fprintf(conn, "%d %s\n", os.Getppid(), line); err != nil {
 		return err
 	}
 	switch answer, err := bufio.NewReader(conn).ReadString('\n'); {

@@ -43,6 +43,8 @@ type Config struct {
 	Roots []string
 	// ReadOnly lists the Roots that programs may only read.
 	ReadOnly []string
+	// Group is the result of a supervisor's DivideGroup; empty for none.
+	Group string
 	// Temp is the worker's folder for temporary files.
 	Temp string
 	// Logger gets a warning for each unavailable protection.
@@ -81,7 +83,7 @@ func Open(config Config) (*Box, error) {
 		b.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", b.ReadOnly)
 	}
 	var err error
-	if b.groups, err = openGroups(); err != nil {
+	if b.groups, err = openGroups(b.Config.Group); err != nil {
 		b.Logger.Warn("programs run without memory and process limits",
 			"reason", err, "hint", "run the worker in a control group of its own, as systemd's Delegate=yes makes it")
 	}

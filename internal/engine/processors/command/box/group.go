@@ -20,19 +20,40 @@ const MaxProcesses = 1024
 // empty if programs have no limits.
 type groups string
 
-// openGroups finds the control group that the worker is in.
-func openGroups() (groups, error) {
+// DivideGroup prepares this process's control group for the groups of programs, and returns its path.
+// A supervisor calls it before it starts a worker, because no other process may be in that group.
+func DivideGroup() (string, error) {
 	text, err := os.ReadFile("/proc/self/cgroup")
 	if err != nil {
 		return "", err
 	}
 	for line := range strings.Lines(string(text)) {
 		if path, ok := strings.CutPrefix(strings.TrimSpace(line), "0::"); ok {
-			return divide(filepath.Join("/sys/fs/cgroup", path), os.Getpid())
+			divided, err := divide(filepath.Join("/sys/fs/cgroup", path), os.Getpid())
+			return string(divided), err
 		}
 	}
 	return "", errors.New("the system has no control groups of version 2")
 }
+
+// openGroups returns the group that a supervisor has divided, or else divides this process's own. It
+// removes the empty groups that a crashed worker has left.
+func openGroups(divided string) (groups, error) {
+	if divided == "" {
+		path, err := DivideGroup()
+		return groups(path), err
+	}
+	entries, _ := os.ReadDir(divided)
+	for _, entry := range entries {
+		if strings.HasPrefix(entry.Name(), groupPrefix) {
+			_ = syscall.Rmdir(filepath.Join(divided, entry.Name()))
+		}
+	}
+	return groups(divided), nil
+}
+
+// groupPrefix begins the name of each program's group.
+const groupPrefix = "program-"
 
 // divide prepares a group for subgroups. Such a group can't contain processes, so the worker moves into its
 // own subgroup.
@@ -77,7 +98,7 @@ func (g groups) make(memory int64) (*group, error) {
 	if g == "" {
 		return nil, nil
 	}
-	path, err := os.MkdirTemp(string(g), "program-")
+	path, err := os.MkdirTemp(string(g), groupPrefix)
 	if err != nil {
 		return nil, fmt.Errorf("make a control group for a program: %w", err)
 	}

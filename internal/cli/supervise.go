@@ -1,0 +1,158 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"runtime/debug"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/store/open"
+	"github.com/millrace/millrace/internal/supervisor"
+	"github.com/millrace/millrace/internal/telemetry"
+	"github.com/millrace/millrace/worker/server"
+)
+
+// `millrace worker` is two processes. The supervisor reads the settings, and holds the worker's name,
+// certificate and ports. Its child runs the batches, and is replaced if it crashes.
+
+// childSettings are all settings of a worker's child. The child reads no flags and no config file, so
+// a crash never changes the settings.
+type childSettings struct {
+	Worker    server.Config
+	Command   string
+	Level     slog.Level
+	LogFormat string
+	JSON      bool
+}
+
+// memoryReserve is how far a worker's process may exceed --max-memory, in bytes. The reserve is for
+// Go's garbage, and for the memory that DuckDB doesn't count.
+func memoryReserve(maxMemory int64) int64 { return max(maxMemory/3, 768<<20) }
+
+// superviseWorker runs `millrace worker`.
+func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
+	logger, flush := a.processLogger()
+	defer flush()
+	if err := a.workerConfig(c); err != nil {
+		return err
+	}
+	c.Logger = logger
+	var err error
+	if c.Token, err = readToken(c.Token); err != nil {
+		return err
+	}
+	a.drains.Store(true)
+	r, err := server.Reserve(ctx, *c)
+	if err != nil {
+		return startError(ctx, err)
+	}
+	defer r.Release()
+	c = &r.Config
+	files, err := c.Ports.Files()
+	if err != nil {
+		return failed(err)
+	}
+	if len(c.AllowCommands) > 0 {
+		c.Programs.Group, _ = box.DivideGroup() // the child warns if there is none
+	}
+	reserve := memoryReserve(c.MemoryBytes)
+	status, err := supervisor.Run(supervisor.Config{
+		Settings: childSettings{*c, a.command, a.level, a.logFormat, a.json}, Files: files,
+		MemoryBytes: c.MemoryBytes + reserve,
+		MemoryName:  fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
+		Drain:       ctx.Done(), Stop: a.stopNow.Done(), Logger: logger.With("worker", c.Name),
+	})
+	if err != nil {
+		temp.Clean(c.TempDir) // no later child will
+	}
+	switch {
+	case err != nil || a.stopNow.Err() != nil:
+		return a.stopError(a.stopNow, err)
+	case status != statusDone:
+		return &exitError{status, nil} // the child has printed the error
+	}
+	return nil
+}
+
+// childMain runs the child of `millrace worker`, and returns its exit status.
+func (a *app) childMain(ctx context.Context) int {
+	var s childSettings
+	child, err := supervisor.Join(&s)
+	if err != nil {
+		return a.report(failed(err))
+	}
+	a.command, a.level, a.logFormat, a.json = s.Command, s.Level, s.LogFormat, s.JSON
+	a.drains.Store(true)
+	if err = a.sendTraces(); err == nil {
+		err = a.runChild(ctx, child, s)
+	}
+	a.flushTraces()
+	child.Exits() // not deferred: a panic is a crash
+	return a.report(err)
+}
+
+// runChild runs the worker. It obeys both the supervisor and signals, because a terminal or a service
+// manager may signal either process, or both.
+func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSettings) (err error) {
+	log := telemetry.NewLogQueue(a.stderr, a.logHandler)
+	defer log.Close()
+	c := s.Worker
+	c.Logger, c.Functions, c.OpenStore, c.Supervisor = log.Logger(), a.functions, open.Store, child
+	if c.Ports, err = gossip.Inherit(child.Files); err != nil {
+		return failed(err)
+	}
+	limitWorkerMemory(c.MemoryBytes)
+	w, err := server.New(ctx, c)
+	if err != nil {
+		return startError(ctx, err)
+	}
+	s.Worker.Watch = telemetry.Addresses{Metrics: w.Watched().MetricsAddr(), Profiles: w.Watched().ProfilesAddr()} // port 0 is chosen once
+	if err = child.Started(s); err == nil && child.Crash == nil {
+		err = a.printStartupValues([]startupValue{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
+	}
+	if err != nil {
+		return failed(err)
+	}
+	running, stop := context.WithCancelCause(a.stopNow)
+	defer stop(nil)
+	go func() {
+		select {
+		case <-ctx.Done():
+		case <-child.Drain:
+		case <-running.Done():
+			return
+		}
+		w.Drain(0)
+		select {
+		case <-child.Stop:
+			stop(interrupted{os.Interrupt}) // the supervisor exits with the status of the real signal
+		case <-running.Done():
+		}
+	}()
+	if err = w.Run(running); err != nil || running.Err() != nil {
+		return a.stopError(running, err)
+	}
+	return nil
+}
+
+// workerGC is the garbage collection target (GOGC) of `millrace worker`. It is higher than in
+// `millrace run`, because a dedicated worker can afford more memory in exchange for fewer
+// collections.
+const workerGC = 400
+
+// limitWorkerMemory configures DuckDB and Go's garbage collector for a worker with this --max-memory.
+func limitWorkerMemory(memoryBytes int64) {
+	duckdb.SetCeiling(memoryBytes)
+	if os.Getenv("GOMEMLIMIT") != "" {
+		return
+	}
+	debug.SetMemoryLimit(max(memoryBytes/2, minGoMemory)) // Go gets half; the rest is for DuckDB
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(workerGC)
+	}
+}

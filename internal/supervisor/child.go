@@ -1,0 +1,101 @@
+package supervisor
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"runtime/debug"
+	"sync"
+	"syscall"
+)
+
+// Child is a child's side of its supervisor.
+type Child struct {
+	// Supervisor is a random number that is the same for all children of one supervisor. It is not 0.
+	Supervisor uint64
+	// Crash is the end of the previous child; nil for the first.
+	Crash *Crash
+	// Files are Config.Files.
+	Files []*os.File
+	// Drain and Stop are closed when those of Config are.
+	Drain, Stop chan struct{}
+
+	mu      sync.Mutex
+	reports *os.File
+}
+
+// IsChild reports whether a supervisor has started this process, and Join has not been called yet.
+func IsChild() bool { return os.Getenv(childVariable) != "" }
+
+// Join connects a child to its supervisor, and decodes Config.Settings into settings. From then on the
+// process ends with the supervisor.
+func Join(settings any) (*Child, error) {
+	os.Unsetenv(childVariable)
+	orders := json.NewDecoder(inherit(ordersFD))
+	var b briefing
+	err := orders.Decode(&b)
+	if err == nil {
+		err = json.Unmarshal(b.Settings, settings)
+	}
+	if err == nil {
+		crash := inherit(crashFD)
+		defer crash.Close() // the runtime keeps a copy
+		err = debug.SetCrashOutput(crash, debug.CrashOptions{})
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s is set, but no supervisor answers: %w", childVariable, err)
+	}
+	setUpChild(b.Name)
+	c := &Child{Supervisor: b.Supervisor, Crash: b.Crash, Drain: make(chan struct{}), Stop: make(chan struct{}), reports: inherit(reportsFD)}
+	for i := range b.Files {
+		c.Files = append(c.Files, inherit(firstFileFD+i))
+	}
+	go c.obey(orders)
+	return c, nil
+}
+
+// inherit returns a file from the supervisor. The child's own programs don't get it.
+func inherit(fd int) *os.File {
+	syscall.CloseOnExec(fd)
+	return os.NewFile(uintptr(fd), "a file from the supervisor")
+}
+
+// obey passes on the orders, each of which comes once. It ends the process when the supervisor is gone.
+func (c *Child) obey(orders *json.Decoder) {
+	for o := order(""); orders.Decode(&o) == nil; {
+		close(map[order]chan struct{}{drain: c.Drain, stop: c.Stop}[o])
+	}
+	die()
+}
+
+// Started reports that the child's settings work. Its successors get the given settings.
+func (c *Child) Started(settings any) error {
+	encoded, err := json.Marshal(settings)
+	if err == nil {
+		c.send(report{Started: encoded})
+	}
+	return err
+}
+
+// Exits announces that the process is about to exit, and must not be replaced. Any other exit is a
+// crash, whatever its status: a user's function may call os.Exit.
+func (c *Child) Exits() { c.send(report{Exits: true}) }
+
+// Restart ends the process at once. Its successor gets the reason and the note in its Crash.
+func (c *Child) Restart(reason string, note []byte) {
+	c.send(report{Restart: &Crash{Reason: reason, Note: note}})
+	die()
+}
+
+// send sends a report. If that fails, the supervisor is gone, which obey notices.
+func (c *Child) send(r report) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	_ = json.NewEncoder(c.reports).Encode(r)
+}
+
+// die ends the process without any cleanup.
+func die() {
+	_ = syscall.Kill(os.Getpid(), syscall.SIGKILL)
+	select {}
+}

@@ -1,0 +1,129 @@
+package supervisor
+
+import (
+	"bufio"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// childVariable is set in the environment of a child.
+const childVariable = "MILLRACE_SUPERVISED"
+
+// The descriptors that a child inherits after the standard ones.
+const (
+	ordersFD    = 3 + iota // the briefing, then orders; it ends with the supervisor
+	reportsFD              // reports
+	crashFD                // the Go runtime's copy of its crash message
+	firstFileFD            // Config.Files
+)
+
+// process is the supervisor's side of a child.
+type process struct {
+	*os.Process
+	orders, reports, crash *os.File
+	ended                  chan syscall.WaitStatus
+
+	readers   sync.WaitGroup
+	said      report // all reports together
+	lastWords string // the first line of the crash message
+}
+
+// start starts a child with this process's arguments and standard streams. The child stays in the
+// process group, so that a terminal suspends and resumes both.
+func start(files []*os.File) (_ *process, err error) {
+	program, err := executable()
+	if err != nil {
+		return nil, err
+	}
+	p := &process{ended: make(chan syscall.WaitStatus, 1)}
+	var orders, reports, crash *os.File // the child's ends
+	var errs [3]error
+	orders, p.orders, errs[0] = os.Pipe()
+	p.reports, reports, errs[1] = os.Pipe()
+	p.crash, crash, errs[2] = os.Pipe()
+	defer closeAll(orders, reports, crash)
+	if err = errors.Join(errs[:]...); err == nil {
+		p.Process, err = os.StartProcess(program, os.Args, &os.ProcAttr{
+			Env:   append(os.Environ(), childVariable+"=1"),
+			Files: append([]*os.File{os.Stdin, os.Stdout, os.Stderr, orders, reports, crash}, files...),
+			Sys:   attributes(),
+		})
+	}
+	if err != nil {
+		closeAll(p.orders, p.reports, p.crash)
+		return nil, err
+	}
+	p.readers.Go(p.readReports)
+	p.readers.Go(p.readCrash)
+	go func() { p.ended <- wait(p.Pid) }()
+	return p, nil
+}
+
+func closeAll(files ...*os.File) {
+	for _, f := range files {
+		f.Close() // does nothing for nil
+	}
+}
+
+func (p *process) close() {
+	closeAll(p.orders, p.reports, p.crash)
+	_ = p.Release()
+}
+
+// send sends a message. A child that can't receive it has ended, which wait reports.
+func (p *process) send(message any) { _ = json.NewEncoder(p.orders).Encode(message) }
+
+// readReports merges the child's reports: each one sets only its own field.
+func (p *process) readReports() {
+	for from := json.NewDecoder(p.reports); from.Decode(&p.said) == nil; {
+	}
+}
+
+// maxLastWords limits the line that is kept of a crash message, in bytes.
+const maxLastWords = 300
+
+func (p *process) readCrash() {
+	line, _ := bufio.NewReader(io.LimitReader(p.crash, maxLastWords)).ReadString('\n')
+	p.lastWords = strings.ToValidUTF8(strings.TrimSpace(line), "")
+	_, _ = io.Copy(io.Discard, p.crash)
+}
+
+// collect returns the messages of a child that has ended.
+func (p *process) collect() (said report, lastWords string) {
+	deadline := time.Now().Add(5 * time.Second) // a process that the child has started may hold the pipes
+	_, _ = p.reports.SetReadDeadline(deadline), p.crash.SetReadDeadline(deadline)
+	p.readers.Wait()
+	return p.said, p.lastWords
+}
+
+// wait waits for a child's end. It also reaps the orphans that end meanwhile.
+func wait(pid int) (status syscall.WaitStatus) {
+	for {
+		ended, err := syscall.Wait4(reaped(pid), &status, 0, nil)
+		if ended == pid || err != nil && !errors.Is(err, syscall.EINTR) {
+			return status
+		}
+	}
+}
+
+// reasonOf describes a crash. The Go runtime turns most fatal signals into a message and an exit status.
+func reasonOf(status syscall.WaitStatus, lastWords string) string {
+	switch {
+	case lastWords != "":
+		return fmt.Sprintf("died of %q", lastWords)
+	case !status.Signaled():
+		return fmt.Sprintf("exited with status %d", status.ExitStatus())
+	case status.Signal() == syscall.SIGKILL:
+		return "was killed by SIGKILL, perhaps because the system ran out of memory"
+	}
+	return fmt.Sprintf("died of %q", unix.SignalName(status.Signal())+": "+status.Signal().String())
+}

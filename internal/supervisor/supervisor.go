@@ -1,0 +1,158 @@
+// Package supervisor runs this program again as a child process, and replaces the child when it
+// crashes or takes too much memory. It decides what counts as a crash, and when the next child
+// starts. The caller decides what the child does.
+//
+// The supervisor calls [Run], and the child calls [Join]. They talk through pipes, in JSON.
+package supervisor
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"runtime"
+	"time"
+)
+
+// Config describes the child.
+type Config struct {
+	// Settings are passed to the child as JSON.
+	Settings any
+	// Files are passed to every child, and stay open between two children.
+	Files []*os.File
+	// MemoryBytes is the memory beyond which the child is killed. MemoryName describes that limit to users.
+	MemoryBytes int64
+	MemoryName  string
+	// Drain and Stop are closed to ask the child to exit: gracefully, or at once. No child starts afterwards.
+	Drain, Stop <-chan struct{}
+	// Logger gets a line for each crash.
+	Logger *slog.Logger
+}
+
+// Crash describes the end of a child that did not announce its exit.
+type Crash struct {
+	// Count is the number of crashes so far, including this one.
+	Count uint32
+	// Reason completes a sentence whose subject is the child, such as "was killed by SIGKILL".
+	Reason string
+	// Note is the child's message to its successor, if it called Child.Restart.
+	Note []byte
+}
+
+// Error returns the reason as a sentence.
+func (c *Crash) Error() string { return "the worker's process " + c.Reason }
+
+// briefing is the first message to a child.
+type briefing struct {
+	Supervisor uint64
+	Name       string // of the supervisor's process
+	Settings   json.RawMessage
+	Files      int
+	Crash      *Crash // nil for the first child
+}
+
+// order is a later message to a child.
+type order string
+
+const (
+	drain order = "drain"
+	stop  order = "stop"
+)
+
+// report is a message from a child. One field is set.
+type report struct {
+	Started json.RawMessage `json:",omitempty"` // the settings for its successors
+	Exits   bool            `json:",omitempty"`
+	Restart *Crash          `json:",omitempty"`
+}
+
+// Two children start at least minInterval apart. The interval doubles, up to maxInterval, with each
+// child that crashes before it has started.
+const minInterval, maxInterval = 250 * time.Millisecond, 30 * time.Second
+
+// Run runs one child after another, until one exits by itself, and returns its exit status. It
+// returns a *Crash if the first child crashes before it has started, or any child after Drain.
+func Run(c Config) (status int, err error) {
+	runtime.LockOSThread() // Linux kills the child when the thread that started it ends
+	defer runtime.UnlockOSThread()
+	b := briefing{Supervisor: max(rand.Uint64(), 1), Name: processName(), Files: len(c.Files)}
+	if b.Settings, err = json.Marshal(c.Settings); err != nil {
+		return 0, err
+	}
+	killOrphans := adoptOrphans()
+	for count, interval := uint32(1), minInterval; ; count++ {
+		began := time.Now()
+		e := c.runChild(b)
+		killOrphans()
+		if e.crash == nil {
+			return e.status, nil
+		}
+		neverStarted := e.settings == nil && b.Crash == nil
+		if neverStarted || isClosed(c.Drain) {
+			return 0, e.crash
+		}
+		b.Crash, e.crash.Count = e.crash, count
+		if interval = min(2*interval, maxInterval); e.settings != nil {
+			b.Settings, interval = e.settings, minInterval
+		}
+		pause := max(interval-time.Since(began), 0)
+		c.Logger.Warn(fmt.Sprintf("%v; starting another", e.crash), "crashes", count, "pause", pause.Round(time.Millisecond))
+		select {
+		case <-time.After(pause):
+		case <-c.Drain:
+			return 0, nil // nothing runs that could be drained
+		}
+	}
+}
+
+func isClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+// ending is how a child has ended.
+type ending struct {
+	settings json.RawMessage // nil if it has not started
+	crash    *Crash          // nil if it announced its exit
+	status   int
+}
+
+// runChild starts a child, and watches it until it has ended.
+func (c *Config) runChild(b briefing) ending {
+	p, err := start(c.Files)
+	if err != nil {
+		return ending{crash: &Crash{Reason: "could not be started: " + err.Error()}}
+	}
+	defer p.close()
+	p.send(b)
+	measure := time.NewTicker(measureEvery)
+	defer measure.Stop()
+	var killed *Crash
+	for drains, stops := c.Drain, c.Stop; ; {
+		select {
+		case <-drains:
+			drains = nil
+			p.send(drain)
+		case <-stops:
+			stops = nil
+			p.send(stop)
+		case <-measure.C:
+			if killed == nil && memoryOf(p.Pid) > c.MemoryBytes {
+				killed = &Crash{Reason: "was killed because it used more memory than " + c.MemoryName}
+				_ = p.Kill() // it may have just ended
+			}
+		case status := <-p.ended:
+			said, lastWords := p.collect()
+			if said.Exits && status.Exited() {
+				return ending{status: status.ExitStatus()}
+			}
+			return ending{settings: said.Started, crash: cmp.Or(said.Restart, killed, &Crash{Reason: reasonOf(status, lastWords)})}
+		}
+	}
+}

@@ -1,0 +1,203 @@
+package supervisor
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"os/exec"
+	"runtime"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+// asSupervisor makes the test program a supervisor of a child that hangs.
+const asSupervisor = "TEST_AS_SUPERVISOR"
+
+func TestMain(m *testing.M) {
+	switch {
+	case IsChild():
+		act()
+	case os.Getenv(asSupervisor) != "":
+		_, _ = Run(Config{Settings: []string{"hang"}, Files: []*os.File{os.Stdout}, MemoryBytes: 1 << 40, Logger: slog.Default()})
+	default:
+		os.Exit(m.Run())
+	}
+}
+
+// act is the child. Its settings are a list of deeds, one for each child. It writes the previous crash to its file.
+func act() {
+	var deeds []string
+	c, err := Join(&deeds)
+	if err != nil {
+		panic(err)
+	}
+	null, _ := os.Open(os.DevNull)
+	_ = unix.Dup2(int(null.Fd()), 2) // keeps crash messages out of the test's output
+	deed, said := deeds[0], "first"
+	if c.Crash != nil {
+		deed, said = deeds[c.Crash.Count], c.Crash.Reason+string(c.Crash.Note)
+	}
+	if deed == "crash at start" {
+		os.Exit(9)
+	}
+	_ = c.Started(deeds)
+	fmt.Fprintln(c.Files[0], said)
+	switch deed {
+	case "panic":
+		panic("oh no")
+	case "exit":
+		os.Exit(0)
+	case "kill":
+		die()
+	case "restart":
+		c.Restart("gave up", []byte(", with a note"))
+	case "grow":
+		for held := [][]byte(nil); len(held) < 1000; {
+			held = append(held, []byte(strings.Repeat("x", 1<<20)))
+			defer runtime.KeepAlive(held)
+		}
+		<-c.Stop
+	case "leave programs":
+		cmd := exec.Command("sh", "-c", "env -i setsid sh -c 'sleep 1000 & sleep 1000' & echo started")
+		cmd.Stdout = c.Files[0]
+		_ = cmd.Run()
+		die()
+	case "hang":
+		<-c.Stop
+	case "drain":
+		<-c.Drain
+		fmt.Fprintln(c.Files[0], "drains")
+		<-c.Stop
+	case "crash in drain":
+		<-c.Drain
+		panic("late")
+	}
+	c.Exits()
+	os.Exit(7)
+}
+
+// supervised is a supervisor in this process. A process can have only one at a time.
+type supervised struct {
+	said        *bufio.Reader
+	drain, stop chan struct{}
+	status      int
+	err         error
+}
+
+func supervise(t *testing.T, memoryBytes int64, deeds ...string) *supervised {
+	r, w, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { r.Close() })
+	s := &supervised{drain: make(chan struct{}), stop: make(chan struct{})}
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		defer w.Close()
+		s.status, s.err = Run(Config{
+			Settings: deeds, Files: []*os.File{w}, MemoryBytes: memoryBytes, MemoryName: "its limit",
+			Drain: s.drain, Stop: s.stop, Logger: slog.New(slog.DiscardHandler),
+		})
+	}()
+	s.said = bufio.NewReader(io.MultiReader(r, waiter(ended)))
+	return s
+}
+
+// waiter is an empty reader that ends when the channel is closed.
+type waiter chan struct{}
+
+func (w waiter) Read([]byte) (int, error) {
+	<-w
+	return 0, io.EOF
+}
+
+// rest returns the lines that the children write until the supervisor and all holders of the file have ended.
+func (s *supervised) rest() string {
+	text, _ := io.ReadAll(s.said)
+	return string(text)
+}
+
+func TestCrashedChildrenAreReplaced(t *testing.T) {
+	s := supervise(t, 1<<40, "panic", "exit", "kill", "restart", "crash at start", "end")
+	want := `first
+died of "panic: oh no"
+exited with status 0
+was killed by SIGKILL, perhaps because the system ran out of memory
+exited with status 9
+`
+	if got := s.rest(); got != want || s.status != 7 || s.err != nil {
+		t.Errorf("status %d, %v, after:\n%s", s.status, s.err, got)
+	}
+}
+
+func TestChildLeavesANote(t *testing.T) {
+	if got := supervise(t, 1<<40, "restart", "end").rest(); got != "first\ngave up, with a note\n" {
+		t.Error(got)
+	}
+}
+
+func TestChildIsKilledBeyondItsMemory(t *testing.T) {
+	if got := supervise(t, 100<<20, "grow", "end").rest(); got != "first\nwas killed because it used more memory than its limit\n" {
+		t.Error(got)
+	}
+}
+
+func TestFirstChildMustStart(t *testing.T) {
+	s := supervise(t, 1<<40, "crash at start")
+	s.rest()
+	if crash, ok := errors.AsType[*Crash](s.err); !ok || crash.Reason != "exited with status 9" {
+		t.Errorf("Run = %d, %v", s.status, s.err)
+	}
+}
+
+func TestDrainAndStop(t *testing.T) {
+	s := supervise(t, 1<<40, "drain")
+	close(s.drain)
+	for line, err := "", error(nil); line != "drains\n" && err == nil; {
+		line, err = s.said.ReadString('\n')
+	}
+	close(s.stop)
+	if s.rest(); s.status != 7 || s.err != nil {
+		t.Errorf("Run = %d, %v", s.status, s.err)
+	}
+
+	s = supervise(t, 1<<40, "crash in drain", "end")
+	close(s.drain)
+	if got := s.rest(); got != "first\n" || s.err == nil {
+		t.Errorf("Run = %d, %v, after:\n%s", s.status, s.err, got)
+	}
+}
+
+// The programs hold the file, so rest returns only once they are dead.
+func TestProgramsDieWithTheChild(t *testing.T) {
+	if _, err := exec.LookPath("setsid"); err != nil || runtime.GOOS != "linux" {
+		t.Skip("it needs Linux and setsid")
+	}
+	if got := supervise(t, 1<<40, "leave programs", "end").rest(); !strings.Contains(got, "started") {
+		t.Error(got)
+	}
+}
+
+func TestChildDiesWithTheSupervisor(t *testing.T) {
+	cmd := exec.Command(os.Args[0])
+	cmd.Env = append(os.Environ(), asSupervisor+"=1")
+	out, err := cmd.StdoutPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	if line, err := bufio.NewReader(out).ReadString('\n'); line != "first\n" {
+		t.Errorf("the child said %q, %v", line, err)
+	}
+	_ = cmd.Process.Kill()
+	_, _ = io.Copy(io.Discard, out) // returns when the child has closed it too
+	_ = cmd.Wait()
+}

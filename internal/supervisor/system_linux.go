@@ -1,0 +1,97 @@
+package supervisor
+
+import (
+	"bytes"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// measureEvery is the interval at which the child's memory is measured.
+const measureEvery = 100 * time.Millisecond
+
+// executable names the running program, even if an upgrade has replaced its file.
+func executable() (string, error) { return "/proc/self/exe", nil }
+
+// attributes makes the child die with the supervisor, even while it is suspended.
+func attributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} }
+
+// processName returns this process's name in ps.
+func processName() string {
+	name, _ := os.ReadFile("/proc/self/comm")
+	return strings.TrimSpace(string(name))
+}
+
+// setUpChild gives the child the supervisor's name in place of "exe". It also makes the kernel kill the
+// child before the supervisor when memory runs out. The child can work without either.
+func setUpChild(name string) {
+	_ = os.WriteFile("/proc/self/comm", []byte(name), 0)
+	const path, raise, most = "/proc/self/oom_score_adj", 100, 1000
+	text, _ := os.ReadFile(path)
+	if score, err := strconv.Atoi(strings.TrimSpace(string(text))); err == nil {
+		_ = os.WriteFile(path, []byte(strconv.Itoa(min(score+raise, most))), 0)
+	}
+}
+
+// memoryOf returns the memory of a process in bytes, including swap but not mapped files; 0 if it is unknown.
+func memoryOf(pid int) int64 {
+	text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/status")
+	kibibytes := func(field string) int64 {
+		_, rest, _ := strings.Cut(string(text), "\n"+field+":")
+		digits, _, _ := strings.Cut(strings.TrimSpace(rest), " ")
+		n, _ := strconv.ParseInt(digits, 10, 64)
+		return n
+	}
+	return (kibibytes("VmRSS") - kibibytes("RssFile") + kibibytes("VmSwap")) << 10
+}
+
+// reaped is the argument of wait4 for waiting for a child: any process, because orphans must be reaped too.
+func reaped(int) int { return -1 }
+
+// adoptOrphans makes this process the parent of every descendant whose own parent ends. The returned
+// function kills them, and their descendants. It spares the children that this process has now, such
+// as the reader of `2> >(tee log)`.
+func adoptOrphans() (kill func()) {
+	_ = unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) // without it, only the programs' own guard kills them
+	spared := children()
+	return func() {
+		const maxSweeps, pause = 500, time.Millisecond // a process that waits for a broken disk doesn't end
+		for range maxSweeps {
+			orphans := slices.DeleteFunc(children(), func(pid int) bool { return slices.Contains(spared, pid) })
+			if len(orphans) == 0 {
+				return
+			}
+			for _, pid := range orphans {
+				_ = syscall.Kill(-pid, syscall.SIGKILL) // its process group, if it leads one
+				_ = syscall.Kill(pid, syscall.SIGKILL)
+			}
+			time.Sleep(pause)
+			for _, pid := range orphans {
+				_, _ = syscall.Wait4(pid, nil, syscall.WNOHANG, nil)
+			}
+		}
+	}
+}
+
+// children lists the children of this process.
+func children() (pids []int) {
+	entries, _ := os.ReadDir("/proc")
+	self := strconv.Itoa(os.Getpid())
+	for _, entry := range entries {
+		pid, err := strconv.Atoi(entry.Name())
+		if err != nil {
+			continue
+		}
+		stat, _ := os.ReadFile("/proc/" + entry.Name() + "/stat")
+		afterName := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:]) // the state, the parent, and more
+		if len(afterName) > 1 && string(afterName[1]) == self {
+			pids = append(pids, pid)
+		}
+	}
+	return pids
+}

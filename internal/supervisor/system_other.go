@@ -1,0 +1,37 @@
+//go:build !linux
+
+package supervisor
+
+import (
+	"os"
+	"os/exec"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+)
+
+// measureEvery is the interval at which the child's memory is measured. Each measurement starts a process.
+const measureEvery = time.Second
+
+func executable() (string, error) { return os.Executable() }
+
+// attributes returns none. The child exits when its pipe from the supervisor ends.
+func attributes() *syscall.SysProcAttr { return nil }
+
+// processName and setUpChild do nothing: the child has the program's name already.
+func processName() string { return "" }
+func setUpChild(string)   {}
+
+// memoryOf returns the resident memory of a process in bytes; 0 if it is unknown.
+func memoryOf(pid int) int64 {
+	text, _ := exec.Command("/bin/ps", "-o", "rss=", "-p", strconv.Itoa(pid)).Output()
+	kibibytes, _ := strconv.ParseInt(strings.TrimSpace(string(text)), 10, 64)
+	return kibibytes << 10
+}
+
+// reaped is the argument of wait4 for waiting for a child.
+func reaped(pid int) int { return pid }
+
+// adoptOrphans does nothing: the programs of a dead child can't be found here. Their input and output are closed.
+func adoptOrphans() (kill func()) { return func() {} }

@@ -1,0 +1,63 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"os"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/gossip"
+)
+
+// Reservation holds a worker's name, its certificate folder and its gossip ports. A supervisor keeps it
+// while it replaces the worker's process.
+type Reservation struct {
+	// Config has all defaults and the ports. It has the certificate folder in place of a token.
+	Config Config
+	lock   *os.File // keeps other workers out of the certificate folder; nil without a token
+}
+
+// Reserve completes a configuration, and takes the things that it names. An error with the code
+// api.Invalid lists all errors in the configuration.
+func Reserve(ctx context.Context, config Config) (*Reservation, error) {
+	config, lock, err := config.enrol()
+	config = config.withDefaults()
+	if err == nil {
+		err = config.check()
+	}
+	if err == nil {
+		config, err = config.place(ctx)
+	}
+	if err != nil {
+		s := &Server{config: config}
+		err = errors.Join(api.Errorf(api.Invalid, "%v", errors.Join(err, s.open())), s.roots.Close())
+	} else {
+		err = config.bind(ctx)
+	}
+	r := &Reservation{config, lock}
+	if err != nil {
+		r.Release()
+		return nil, err
+	}
+	return r, nil
+}
+
+// bind opens the gossip ports. If that fails on the default port, it tries a free one.
+func (c *Config) bind(ctx context.Context) (err error) {
+	c.Ports, err = gossip.Bind(ctx, gossip.Config{Bind: c.Gossip, Advertise: c.Advertise, Join: c.Join, Resolve: c.Resolve})
+	if err != nil && c.spareGossip != "" {
+		c.Gossip, c.spareGossip = c.spareGossip, ""
+		return c.bind(ctx)
+	}
+	return err
+}
+
+// Release lets another worker have the ports and the certificate folder.
+func (r *Reservation) Release() {
+	if r.Config.Ports != nil {
+		r.Config.Ports.Close()
+	}
+	if r.lock != nil {
+		r.lock.Close()
+	}
+}

@@ -323,7 +323,7 @@ func (e *epoch) setLate(of *sources.Piece, row arrow.RecordBatch, start clock.Mi
 }
 
 // keep adds an epoch's rows to the state, and makes the results of the groups that are due.
-func (l *lease) keep(rows []arrow.RecordBatch, now time.Time) error {
+func (l *lease) keep(rows []arrow.RecordBatch) error {
 	if err := l.kept.add(l.ctx, rows); err != nil {
 		return err
 	}
@@ -336,14 +336,14 @@ func (l *lease) keep(rows []arrow.RecordBatch, now time.Time) error {
 		}
 	}
 	if l.plan.GetWindow() != nil {
-		return l.end(now)
+		return l.end()
 	}
 	return nil
 }
 
 // end closes the windows that the watermark has passed.
-func (l *lease) end(now time.Time) error {
-	mark, idle := l.clock.Watermark(clock.At(now))
+func (l *lease) end() error {
+	mark, idle := l.clock.Watermark()
 	if mark <= l.Ended || mark == clock.Never {
 		return nil
 	}

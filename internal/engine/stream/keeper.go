@@ -31,6 +31,7 @@ type keeper struct {
 	buffer  *sources.Buffer
 	text    processor.Input // describes the input to the steps, without parts
 	dialect *reader.Dialect
+	began   time.Time          // when the reading began
 	halt    <-chan struct{}    // closed when the job is to stop
 	stop    context.CancelFunc // ends the reading
 	done    chan struct{}      // closed when that has ended
@@ -105,7 +106,7 @@ func (k *keeper) read(input sources.Source) (err error) {
 		text.Columns = format.NamesOf(k.job.GetPlan().GetColumns())
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	k.stop, k.done = stop, make(chan struct{})
+	k.stop, k.done, k.began = stop, make(chan struct{}), time.Now()
 	from := maps.Clone(k.Positions)
 	go func() {
 		defer close(k.done)
@@ -213,7 +214,7 @@ func (l *lease) follow() (ended bool, err error) {
 			continue
 		}
 		if size == 0 {
-			if err := l.idle(now); err != nil {
+			if err := l.idle(); err != nil {
 				return false, err
 			}
 			due = now.Add(max(l.pace.Ceiling/2, 10*time.Millisecond))
@@ -250,23 +251,10 @@ func (k *keeper) pass(pieces []sources.Piece) {
 	}
 }
 
-// tick updates the clock's fragments. It drops the idle ones, which hold no window open.
+// tick tells the clock what the source knows.
 func (k *keeper) tick() {
-	fragments, now := k.buffer.Fragments(), time.Now()
-	for fragment, since := range fragments {
-		switch {
-		case since.IsZero():
-			k.clock.Expect(fragment)
-		case now.Sub(since) < k.clock.Idle:
-			k.clock.Rest(fragment, clock.At(since))
-		default:
-			delete(fragments, fragment)
-		}
-	}
-	maps.DeleteFunc(k.clock.Fragments, func(name string, _ *clock.Fragment) bool {
-		_, active := fragments[name]
-		return !active
-	})
+	heard := k.buffer.Heard() // first, so that the fragments are at least as new
+	k.clock.Update(k.buffer.Fragments(), heard)
 }
 
 // nextEpoch processes the waiting records, and commits their results.
@@ -284,7 +272,7 @@ func (l *lease) nextEpoch(began time.Time) error {
 	l.tick()
 	if l.kept == nil {
 		l.results, e.made = e.made, sinks.Results{}
-	} else if err := l.keep(e.made.Records, began); err != nil {
+	} else if err := l.keep(e.made.Records); err != nil {
 		return err
 	}
 	if err := l.commit(); err != nil {
@@ -298,7 +286,7 @@ func (l *lease) nextEpoch(began time.Time) error {
 }
 
 // idle retries alerts and closes windows by the wall clock, while no records come.
-func (l *lease) idle(now time.Time) error {
+func (l *lease) idle() error {
 	if l.webhook != nil {
 		if err := l.webhook.Retry(l.ctx); err != nil {
 			return err
@@ -308,24 +296,25 @@ func (l *lease) idle(now time.Time) error {
 		return nil
 	}
 	l.tick()
-	return l.closeWindows(now)
+	return l.closeWindows()
 }
 
 // closeWindows commits the results of the windows that are over.
-func (l *lease) closeWindows(now time.Time) error {
-	if err := l.end(now); err != nil {
+func (l *lease) closeWindows() error {
+	if err := l.end(); err != nil {
 		return err
 	}
 	return l.commit()
 }
 
 // finish commits the remaining results when the input has ended. If a later job continues,
-// the input only counts as idle: windows that are open by the wall clock stay open.
+// the input only counts as idle: windows that were open when the reading began stay open, because
+// their last records may be unread.
 func (l *lease) finish() error {
 	windowed := l.plan.GetWindow() != nil
 	if windowed && l.resumable {
-		clear(l.clock.Fragments)
-		return l.closeWindows(time.Now())
+		l.clock.Update(nil, l.began)
+		return l.closeWindows()
 	}
 	if l.kept == nil || l.plan.GetChanges() {
 		return nil

@@ -116,8 +116,8 @@ func TestDeletedFilesAreForgotten(t *testing.T) {
 			}
 			<-time.After(forgetAfter / 2)
 		}
-		if len(k.clock.Fragments)+len(k.Missing) > 0 {
-			t.Errorf("the checkpoint still has %v and %v", k.clock.Fragments, k.Missing)
+		if len(k.clock.Highs)+len(k.Missing) > 0 {
+			t.Errorf("the checkpoint still has %v and %v", k.clock.Highs, k.Missing)
 		}
 	})
 }

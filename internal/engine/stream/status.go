@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
 // statusEvery is how often a keeper updates its status.
@@ -58,7 +59,9 @@ func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 	if k.plan.GetWindow() == nil || k.kept.rows == 0 {
 		return strings.Join(parts, "; ")
 	}
-	if fragment, high := k.clock.Holds(clock.At(now)); fragment != "" {
+	if silent := now.Sub(k.buffer.Heard()); silent > sources.Outage && waiting == 0 {
+		parts = append(parts, fmt.Sprintf("windows wait for the input, which has not answered for %s", silent.Round(time.Second)))
+	} else if fragment, high := k.clock.Holds(); fragment != "" {
 		at := "no time yet"
 		if high != clock.Never {
 			at = time.UnixMicro(int64(high)).UTC().Format(time.DateTime)

@@ -9,44 +9,35 @@ const second = Micros(1e6)
 
 func TestTheSlowestFragmentHoldsTheMark(t *testing.T) {
 	c := New(2*time.Second, 10*time.Second)
-	now := 1000 * second
-	c.See("a", 100*second)
-	c.Expect("b")
-	mark := func(want Micros, wantIdle bool) {
+	quiet, heard := map[string]time.Time{"a": {}, "b": {}}, time.Unix(1000, 0)
+	mark := func(want Micros, wantHolder string) {
 		t.Helper()
-		if got, idle := c.Watermark(now); got != want || idle != wantIdle {
-			t.Errorf("the mark is %d (idle: %v), and not %d (%v)", got, idle, want, wantIdle)
+		c.Update(quiet, heard)
+		holder, _ := c.Holds()
+		if got, idle := c.Watermark(); got != want || holder != wantHolder || idle != (holder == "") {
+			t.Errorf("%q holds the mark at %d (idle: %v), want %q at %d", holder, got, idle, wantHolder, want)
 		}
 	}
-	mark(Never, false) // nothing is known of b
+	c.See("a", 100*second)
+	mark(Never, "b") // nothing is known of b
 	c.See("b", 50*second)
-	mark(48*second, false)
+	mark(48*second, "b")
 	c.See("b", 40*second) // out of order
-	mark(48*second, false)
-	if name, high := c.Holds(now); name != "b" || high != 50*second {
-		t.Errorf("%s at %d holds it", name, high)
-	}
+	mark(48*second, "b")
 
-	c.Rest("b", now)
-	now += 9 * second
-	c.Rest("b", now) // since before
-	mark(48*second, false)
-	now += second
-	mark(98*second, false) // nobody waits for b any more
-	if name, _ := c.Holds(now); name != "a" {
-		t.Errorf("%s holds it", name)
-	}
-	c.Expect("b") // there is more, or may be
-	if name, _ := c.Holds(now); name != "b" {
-		t.Errorf("%s holds it", name)
-	}
+	quiet["b"], heard = heard, time.Unix(1009, 0)
+	mark(48*second, "b")
+	heard = time.Unix(1010, 0)
+	mark(98*second, "a") // b is idle
+	quiet["b"] = time.Time{}
 	c.See("b", 60*second)
-	mark(98*second, false) // which doesn't turn time back
+	mark(98*second, "b") // the mark never falls
 
-	c.Rest("a", now)
-	c.Rest("b", now)
-	now += 10 * second
-	mark(now-2*second, true)
-	c.See("a", 101*second) // time has not gone on by the wall clock
-	mark(99*second, false)
+	quiet["a"], quiet["b"], heard = heard, heard, time.Unix(1020, 0)
+	mark(1018*second, "")
+	quiet["a"] = time.Time{}
+	c.See("a", 101*second) // the wall clock has not moved the mark
+	mark(99*second, "a")
+	c.See("a", 1050*second) // b may have got records since the source was heard from
+	mark(1018*second, "a")
 }

@@ -101,6 +101,7 @@ type Buffer struct {
 	pieces    []Piece
 	bytes     int64
 	fragments map[string]time.Time // since when each has had nothing to read; zero if it has
+	heard     time.Time            // see Hear
 	lost      Lost
 	listed    map[string]bool // the keys of the files that exist
 	forgotten []string        // fragments whose positions the source may drop
@@ -201,6 +202,25 @@ func (b *Buffer) Rest(fragment string) {
 	if b.fragments[fragment].IsZero() {
 		b.fragments[fragment] = time.Now()
 	}
+}
+
+// Outage is the time without an answer after which a source counts as out of reach.
+const Outage = 2 * time.Second
+
+// Hear notes that the fragments that rest still had nothing to read at a time. A source that can fall
+// silent calls it before its first fragment rests, and then after each answer.
+func (b *Buffer) Hear(at time.Time) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.heard = at
+}
+
+// Heard returns the time of the last call of Hear. Without one it returns the current time, since the
+// fragments of a finite source rest for good.
+func (b *Buffer) Heard() time.Time {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	return cmp.Or(b.heard, time.Now())
 }
 
 // Lost are records that the steps never get.

@@ -159,9 +159,13 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 			t.close()
 		}
 	}()
+	if !f.Ends {
+		to.Hear(time.Now())
+	}
 	var listed time.Time
 	for {
-		if now := time.Now(); now.Sub(listed) >= listEvery && (!f.Ends || listed.IsZero()) {
+		now := time.Now()
+		if now.Sub(listed) >= listEvery && (!f.Ends || listed.IsZero()) {
 			if err := r.look(ctx); err != nil {
 				return err
 			}
@@ -171,6 +175,9 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 			listed = now
 		}
 		grown, err := r.read(ctx)
+		if err == nil && !f.Ends { // a file server may hang
+			to.Hear(now)
+		}
 		switch {
 		case err != nil:
 			return err

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -22,6 +23,8 @@ import (
 const (
 	// partitionsEvery is how often new partitions are looked for, and offsets are committed.
 	partitionsEvery = 10 * time.Second
+	// askEvery is how often the brokers are asked where the partitions end.
+	askEvery = 250 * time.Millisecond
 	// fetchWait is how long a broker waits if it has no messages.
 	fetchWait = 500 * time.Millisecond
 	// fetchBytes limits one fetch from a partition. Compressed messages can take far more memory.
@@ -125,6 +128,7 @@ func failed(fetches kgo.Fetches) error {
 
 // Run follows the topics, including partitions that are added later.
 func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
+	to.Hear(time.Now())
 	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.ConsumeResetOffset(kgo.NoResetOffset()))
 	if err != nil {
@@ -132,10 +136,17 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 	}
 	defer client.Close()
 	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, newline: text.Newline()}
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
 	for looked := (time.Time{}); ; {
 		if time.Since(looked) >= partitionsEvery {
 			if err := r.look(ctx); err != nil || k.Ends && r.ended() {
 				return err
+			}
+			if looked.IsZero() {
+				watching.Go(func() { r.watch(ctx) })
 			}
 			looked = time.Now()
 		}
@@ -165,6 +176,42 @@ type consumer struct {
 	ends   Positions // of the partitions at the start
 
 	newline byte // ends each message
+
+	delivered sync.Map // by partition, the position after the messages that the buffer has got
+}
+
+// watch keeps asking whether the partitions have unread messages. A fetch without messages looks the
+// same as a broker that is down, so only these answers let the time count as idle.
+func (r *consumer) watch(ctx context.Context) {
+	for ctx.Err() == nil {
+		asked := time.Now()
+		if ends, err := r.admin.ListCommittedOffsets(ctx, r.Of.GetTopics()...); err == nil && ends.Error() == nil {
+			r.hear(ends, asked)
+		}
+		select {
+		case <-time.After(askEvery):
+		case <-ctx.Done():
+		}
+	}
+}
+
+// hear takes an answer with the ends of all partitions. After an outage their idle time starts again,
+// because the producers have yet to catch up.
+func (r *consumer) hear(ends kadm.ListedOffsets, asked time.Time) {
+	outage := asked.Sub(r.to.Heard()) > Outage
+	ends.Each(func(end kadm.ListedOffset) {
+		name := partition(end.Topic, end.Partition)
+		stored, _ := r.delivered.Load(name)
+		at, _ := stored.(int64) // 0 for a new partition
+		unread := at < end.Offset
+		if unread || outage {
+			r.to.Expect(name)
+		}
+		if !unread {
+			r.to.Rest(name)
+		}
+	})
+	r.to.Hear(asked)
 }
 
 // ended reports whether the messages that existed at the start are read.
@@ -238,6 +285,7 @@ func (r *consumer) look(ctx context.Context) error {
 			added[o.Topic] = map[int32]kgo.Offset{}
 		}
 		added[o.Topic][o.Partition], r.at[name] = kgo.NewOffset().At(at), at
+		r.delivered.Store(name, at)
 		r.to.Expect(name)
 		if end, ok := ends.Lookup(o.Topic, o.Partition); ok && end.Offset <= at {
 			r.to.Rest(name)
@@ -281,6 +329,7 @@ func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 			piece.To = r.at[name]
 			err = r.to.Put(ctx, piece)
 		}
+		r.delivered.Store(name, r.at[name])
 		if err == nil && r.at[name] >= p.LastStableOffset {
 			r.to.Rest(name)
 		}

@@ -76,6 +76,7 @@ func whole(text []byte) []byte { return slices.Clone(source.WholeLines(text)) }
 
 // Run delivers the pipe's records. It can be called only once.
 func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) error {
+	to.Hear(time.Now())
 	to.Expect(pipeName)
 	c := &cutter{text: text, id: pipeName, name: pipeName, to: to}
 	put := func(records []byte, from int64) error { return c.put(ctx, records, from) }
@@ -94,17 +95,27 @@ func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) erro
 			continue
 		default:
 			to.Rest(pipeName)
+			to.Hear(time.Now())
 		}
 		var quiet <-chan time.Time
 		if c.holding() {
 			quiet = time.After(quietFor)
 		}
-		select {
-		case next = <-p.chunks:
-		case <-quiet:
-			next = chunk{err: put(c.last())}
-		case <-ctx.Done():
-			return context.Cause(ctx)
+		for waits := true; waits; {
+			asked := time.Now()
+			select {
+			case next = <-p.chunks:
+				waits = false
+			case <-quiet:
+				next, waits = chunk{err: put(c.last())}, false
+			case <-time.After(hearEvery):
+				to.Hear(asked) // not the current time: the process may have been stopped, with text in the pipe
+			case <-ctx.Done():
+				return context.Cause(ctx)
+			}
 		}
 	}
 }
+
+// hearEvery is how often a silent pipe is confirmed to be empty.
+const hearEvery = 100 * time.Millisecond

@@ -1,0 +1,139 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/kafka"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// frozen is a connection on which nothing arrives between two times.
+type frozen struct {
+	net.Conn
+	from, to time.Time
+}
+
+func (f frozen) Read(p []byte) (int, error) {
+	n, err := f.Conn.Read(p)
+	if now := time.Now(); now.After(f.from) && now.Before(f.to) {
+		<-time.After(f.to.Sub(now))
+	}
+	return n, err
+}
+
+// A record comes each half second, and for 9 s across the end of a window the job can't reach a broker.
+func TestNoWindowClosesWhileTheBrokerIsSilent(t *testing.T) {
+	for name, c := range map[string]struct {
+		brokers   int
+		partition func(second int) int32 // of the record; none if negative
+	}{
+		"a busy partition": {1, func(int) int32 { return 0 }},
+		"idle partitions": {1, func(second int) int32 {
+			if second > 10 && second < 18 {
+				return -1
+			}
+			return 0
+		}},
+		"an idle partition beside a busy one on another broker": {2, func(second int) int32 {
+			if second == 19 {
+				return 0
+			}
+			return 1
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { outage(t, c.brokers, c.partition) })
+		})
+	}
+}
+
+func outage(t *testing.T, brokers int, partition func(second int) int32) {
+	network, start := &kfake.VirtualNetwork{}, time.Now()
+	cluster, err := kfake.NewCluster(kfake.Ports([]int{9092, 9093}[:brokers]...), kfake.ListenFn(network.Listen), kfake.SeedTopics(2, "t"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cluster.Close()
+	for p := range int32(2) {
+		if err := cluster.MoveTopicPartition("t", p, p%int32(brokers)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	defer func(before func(context.Context, string, string) (net.Conn, error)) { kafka.Dial = before }(kafka.Dial)
+	kafka.Dial = func(ctx context.Context, protocol, address string) (net.Conn, error) {
+		conn, err := network.DialContext(ctx, protocol, address)
+		if err != nil || address != cluster.ListenAddrs()[0] {
+			return conn, err
+		}
+		return frozen{conn, start.Add(17500 * time.Millisecond), start.Add(26500 * time.Millisecond)}, nil
+	}
+	producer, err := kgo.NewClient(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.Dialer(network.DialContext), kgo.RecordPartitioner(kgo.ManualPartitioner()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer producer.Close()
+	var producing sync.WaitGroup
+	want := map[string]int{}
+	producing.Go(func() {
+		for half := range 60 {
+			at := start.Add(time.Duration(half) * time.Second / 2)
+			<-time.After(time.Until(at))
+			if p := partition(half / 2); p >= 0 {
+				want[at.UTC().Truncate(10*time.Second).Format(time.DateTime)]++
+				value := fmt.Appendf(nil, `{"ts":"%s"}`, at.UTC().Format(time.DateTime))
+				if err := producer.ProduceSync(t.Context(), &kgo.Record{Topic: "t", Partition: p, Value: value}).FirstErr(); err != nil {
+					t.Error(err)
+				}
+			}
+		}
+	})
+
+	from, to := &sources.Kafka{Of: &pb.Kafka{Brokers: cluster.ListenAddrs(), Topics: []string{"t"}}, JSON: true}, &table{random: rand.New(rand.NewPCG(1, 1))}
+	step := following(t, &pb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", &pb.Follow{}, from, stream.Deps{
+		Every:  40 * time.Second,
+		Source: func() (sources.Source, error) { return from, nil },
+		Sink:   func() (sinks.Sink, error) { return &writer{table: to}, nil },
+	})()
+	defer step.Close()
+	if err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{}); err != nil {
+		t.Error(err)
+	}
+	producing.Wait()
+	got := map[string]int{}
+	for _, r := range to.rows {
+		got[r.T] += r.N
+	}
+	if !maps.Equal(got, want) {
+		t.Errorf("got the counts %v, want %v", got, want)
+	}
+}
+
+// A run reads what exists when it begins, so it must not close a window that ends while it runs.
+func TestAWindowThatEndsDuringARunStaysOpen(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		line := record{int(time.Now().Unix()), "a"}.line()
+		r, from := &runs{t: t, follow: &pb.Follow{}, resumable: true}, &script{log{sample: []byte(line)}, []map[string]string{{"f": line}, {}, {}, {}}}
+		<-time.After(59 * time.Second)
+		first := r.next(perWindow, from)
+		from.epochs = append(from.epochs, from.epochs[0])
+		if second := r.next(perWindow, from); first != "" || second != "a=2" {
+			t.Errorf("the runs wrote %q and %q, want nothing and a=2", first, second)
+		}
+	})
+}

@@ -60,3 +60,22 @@ func TestTablesBesideTheInput(t *testing.T) {
 	w.want(w.run("", "run", "--function", "zipped", "--table", "users=u.parquet", "--table", "stop-words=in.txt", "in.txt"), 0, "[{1 CH}] [2]\n")
 	w.want(w.run("", "run", "--function", "zipped", "in.txt"), 1, "", "--table users=FILE")
 }
+
+// A stream with groups gives its steps snapshots of their tables. Each run takes the current ones.
+func TestTablesOfAStreamWithGroups(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"in.txt": "2\n", "words.txt": "a\n", "users/land=AT/1.csv": "id\n2\n", "job.yaml": `
+source: {files: [in.txt]}
+follow: {until: now}
+tables: {users: users, stop-words: words.txt}
+stages:
+  - function: zipped
+  - {command: 'cat - "$MILLRACE_TABLE_STOP_WORDS" "$MILLRACE_TABLE_USERS/land=AT/1.csv" | paste -s -d " "', command_options: {shell: true}}
+  - sql: SELECT line, land, count(*) AS n FROM input, users GROUP BY ALL
+`})
+	w.want(w.run("", "run", "--store", "store", "job.yaml"), 0, "line,land,n\n[{2 AT}] [a] a id 2,AT,1\n")
+	w.write("words.txt", "the\n")
+	w.write("users/land=AT/1.csv", "id\n33\n")
+	w.write("in.txt", "2\n3\n")
+	w.want(w.run("", "run", "--store", "store", "job.yaml"), 0, "line,land,n\n[{33 AT}] [the] the id 33,AT,1\n")
+}

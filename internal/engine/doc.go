@@ -45,6 +45,7 @@
 //   - When does a window close? Watermark in stream/clock/clock.go.
 //   - How long is an epoch? adjust in stream/pace/pace.go.
 //   - What does a stream replay? catchUp in stream/checkpoint.go.
+//   - When does a stream take a changed table? switchTables in stream/tables.go.
 //   - How is a mark written? markEncoder in stream/mark.go.
 //   - Which addresses may a stream reach? Rules in stream/network/network.go.
 package engine

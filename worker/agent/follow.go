@@ -34,13 +34,16 @@ func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
 	engine := sql.NewEngine(options) // closing its steps frees everything
 	console := cmp.Or(a.config.Console, &Console{})
 	return stream.New(step, job, stream.Deps{
-		Stop: console.Stop, Resumable: console.Resumable,
+		Stop: console.Stop, Resumable: console.Resumable, Roots: a.config.Roots,
 		TempDir: a.temp.Path(), Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
 		Make: func(step *pb.Step) (processor.Step, error) {
 			if step.GetSql() != nil {
 				return a.query(engine, job, step.GetSql())
 			}
 			return a.makeStep(job, step)
+		},
+		PackTable: func(ctx context.Context, attempt *processor.Attempt, step *pb.Step, t *pb.Table, to processor.Output) error {
+			return (&withTables{agent: a, job: job, planned: step}).pack(ctx, attempt, t, to)
 		},
 		Source: func() (sources.Source, error) { return a.input(job.GetSpec()) },
 		Sink:   func() (sinks.Sink, error) { return a.results(job) },

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"archive/zip"
 	"bytes"
 	"context"
 	"errors"
@@ -8,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -58,13 +60,12 @@ func (w *withTables) load(ctx context.Context, a *processor.Attempt) (tables []p
 	}
 	for i, t := range w.planned.GetTables() {
 		table := processor.Table{Name: t.GetName()}
-		options := source.Options{Roots: w.agent.config.Roots, Uploads: w.agent.runner.Uploads.Of(ctx, w.job).Table(t)}
 		if folder != "" {
-			table.Path, err = source.CopyTable(ctx, t, options, filepath.Join(folder, strconv.Itoa(i)))
+			table.Path, err = w.copy(ctx, a, t, filepath.Join(folder, strconv.Itoa(i)))
 		} else {
-			table.Input, err = w.read(ctx, a, t, options)
+			table.Input, err = w.read(ctx, a, t)
 		}
-		if options.Uploads.Close(); err != nil {
+		if err != nil {
 			return nil, "", errors.Join(source.TableFailure(t, err), os.RemoveAll(folder))
 		}
 		tables = append(tables, table)
@@ -73,29 +74,101 @@ func (w *withTables) load(ctx context.Context, a *processor.Attempt) (tables []p
 	return tables, folder, nil
 }
 
-// read reads a table into memory: lines as text, and other formats as records with a query's columns.
-func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *pb.Table, o source.Options) (processor.Input, error) {
+// options say how a table's files are reached. The caller closes their uploads.
+func (w *withTables) options(ctx context.Context, t *pb.Table) source.Options {
+	return source.Options{Roots: w.agent.config.Roots, Uploads: w.agent.runner.Uploads.Of(ctx, w.job).Table(t)}
+}
+
+// snapshotOf returns the bytes that pack has written for a table of a stream.
+func snapshotOf(ctx context.Context, a *processor.Attempt, t *pb.Table) ([]byte, error) {
+	for _, read := range a.Reads {
+		if read.Table == t.GetName() && len(read.Parts) == 1 && read.Parts[0].Open != nil {
+			content, err := read.Parts[0].Open(ctx)
+			if err != nil {
+				return nil, err
+			}
+			defer content.Close()
+			return io.ReadAll(content)
+		}
+	}
+	return nil, processor.Fatal("the plan is invalid: the stage doesn't read it")
+}
+
+// copy copies a program's table into a new folder, and returns the path for the program.
+func (w *withTables) copy(ctx context.Context, a *processor.Attempt, t *pb.Table, folder string) (string, error) {
+	if !t.GetOfStages() {
+		o := w.options(ctx, t)
+		defer o.Uploads.Close()
+		return source.CopyTable(ctx, t, o, folder)
+	}
+	content, err := snapshotOf(ctx, a, t)
+	if err != nil {
+		return "", err
+	}
+	archive, err := zip.NewReader(bytes.NewReader(content), int64(len(content)))
+	if err != nil {
+		return "", err
+	}
+	return filepath.Join(folder, filepath.Clean("/"+archive.Comment)), os.CopyFS(folder, archive)
+}
+
+// read reads a function's table into memory.
+func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *pb.Table) (in processor.Input, err error) {
+	var content []byte
+	if t.GetOfStages() {
+		content, err = snapshotOf(ctx, a, t)
+	} else {
+		kept := &keptRecords{}
+		err = w.pack(ctx, a, t, kept)
+		content = kept.Bytes()
+	}
+	if in = source.NewReader(t.GetSource(), t.GetFiles(), source.Options{}).Input(nil); in.Format == pb.Format_FORMAT_LINES {
+		open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil }
+		in.Parts = []processor.Part{{Offset: -1, Open: open}}
+		return in, err
+	}
+	records := func(context.Context) processor.Records { return format.ArrowRecords(bytes.NewReader(content)) }
+	return processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: t.GetColumns(), Parts: []processor.Part{{Records: records}}}, err
+}
+
+// pack writes a table's content. A program's files become a ZIP archive. A function gets lines as text,
+// and other formats as records with a query's columns.
+func (w *withTables) pack(ctx context.Context, a *processor.Attempt, t *pb.Table, to processor.Output) error {
+	if w.planned.GetCommand() != nil {
+		return w.packFiles(ctx, a, t, to)
+	}
+	o := w.options(ctx, t)
+	defer o.Uploads.Close()
 	in, _, err := source.OpenTable(ctx, t, o)
 	if err != nil {
-		return in, err
+		return err
 	}
 	quiet := *a
 	quiet.Read, quiet.Skip, quiet.Reads = func(int64, int64) {}, source.BadInTable(t), nil
 	if in.Format == pb.Format_FORMAT_LINES {
-		var text bytes.Buffer
-		err := format.Encode(ctx, &quiet, in, in.Format, format.EncoderOptions{}, &text)
-		open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(text.Bytes())), nil }
-		in.Parts = []processor.Part{{Offset: -1, Open: open}}
-		return in, err
+		return format.Encode(ctx, &quiet, in, in.Format, format.EncoderOptions{}, to)
 	}
 	convert := format.NewReadStep(&pb.ReadStep{Columns: t.GetColumns()})
 	if in.Format == pb.Format_FORMAT_PARQUET || in.Format == pb.Format_FORMAT_ARROW {
 		convert = w.agent.engine.Step(&pb.SqlStep{Query: sql.Table, Columns: t.GetColumns(), Result: t.GetColumns()}, nil)
 	}
 	defer convert.Close()
-	kept := &keptRecords{}
-	err = convert.Run(ctx, &quiet, in, kept)
-	return processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: t.GetColumns(), Parts: []processor.Part{{Records: kept.records}}}, err
+	return convert.Run(ctx, &quiet, in, to)
+}
+
+// packFiles writes a table's files as a ZIP archive. Its comment is the program's path in it.
+func (w *withTables) packFiles(ctx context.Context, a *processor.Attempt, t *pb.Table, to io.Writer) error {
+	folder, err := os.MkdirTemp(w.agent.temp.Path(), "tables-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(folder)
+	path, err := w.copy(ctx, a, t, folder)
+	if err != nil {
+		return err
+	}
+	archive := zip.NewWriter(to)
+	return errors.Join(archive.AddFS(os.DirFS(folder)), archive.SetComment(strings.TrimPrefix(path, folder)), archive.Close())
 }
 
 // keptRecords is an output that keeps its records as an Arrow stream. Unlike the batches of DuckDB,
@@ -111,8 +184,4 @@ func (k *keptRecords) WriteRecords(batch arrow.RecordBatch) error {
 		k.stream = ipc.NewWriter(&k.Buffer, ipc.WithSchema(batch.Schema()))
 	}
 	return k.stream.Write(batch)
-}
-
-func (k *keptRecords) records(context.Context) processor.Records {
-	return format.ArrowRecords(bytes.NewReader(k.Bytes()))
 }

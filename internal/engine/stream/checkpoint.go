@@ -40,6 +40,8 @@ type progress struct {
 	Fingerprints map[string]sources.Fingerprint `json:",omitempty"`
 	// Clock holds the watermarks of the fragments that are not idle. Marks omit it.
 	Clock *clock.Clock `json:",omitempty"`
+	// Tables describe the snapshots that a checkpoint holds. Marks omit them.
+	Tables map[string]*snapshot `json:",omitempty"`
 	// Ended is a time: the windows that start before it are closed.
 	Ended clock.Micros
 	// Since is the time before which windows are left out.
@@ -89,7 +91,7 @@ func (l *lease) catchUp() error {
 	if l.ahead == nil {
 		return nil
 	}
-	for _, e := range append(l.ahead.Ends, end{l.ahead.Epoch, l.ahead.Positions, l.ahead.Ended}) {
+	for _, e := range append(l.ahead.Ends, end{Epoch: l.ahead.Epoch, Positions: l.ahead.Positions, Ended: l.ahead.Ended}) {
 		if e.Epoch <= l.Epoch {
 			continue
 		}
@@ -101,6 +103,9 @@ func (l *lease) catchUp() error {
 				return err
 			}
 			l.Ended = e.Ended
+		}
+		if e.NewTables { // a later checkpoint had them, such as one of the replaced job
+			l.tables.refresh(l.ctx, l.a)
 		}
 		l.Epoch = e.Epoch
 	}
@@ -171,7 +176,8 @@ func (k *keeper) skips(fragment string) bool {
 	return (!known || !rests.IsZero()) && (k.prepares() || k.job.GetSpec().GetFollow().GetOnGap() == pb.Gap_GAP_SKIP)
 }
 
-// checkpoint is a line of JSON with the progress, followed by the state as an Arrow stream.
+// checkpoint is a line of JSON with the progress, followed by the snapshots of the tables, and by the
+// state as an Arrow stream.
 type checkpoint struct {
 	head *progress
 	rest *bufio.Reader
@@ -213,6 +219,9 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	}
 	if k.kept == nil {
 		return nil
+	}
+	if err := k.tables.load(from.head.Tables, from.rest); err != nil {
+		return fmt.Errorf("read a checkpoint: %w", err)
 	}
 	for batch, err := range format.ArrowRecords(from.rest) {
 		if err != nil {
@@ -259,6 +268,7 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	}
 	k.forgetDeleted(time.Now())
 	k.Name, k.Clock, k.Missing, k.Fingerprints = rand.Text(), k.clock, k.missing, k.buffer.Fingerprints()
+	k.Tables = k.tables.snapshots
 	line, err := json.Marshal(&k.progress)
 	if err != nil {
 		return err
@@ -270,6 +280,9 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	k.since, k.saved = k.saved, k.Epoch
 	if k.kept == nil {
 		return nil
+	}
+	if err := k.tables.save(to); err != nil {
+		return err
 	}
 	return k.kept.write(ctx, to)
 }

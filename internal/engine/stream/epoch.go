@@ -409,7 +409,7 @@ func (l *lease) endBefore(start int64, idle bool) error {
 	}
 	l.Ended = clock.Micros(start)
 	l.Epoch++
-	l.ends, l.moved = append(l.ends, end{l.Epoch, l.moved, l.Ended}), sources.Positions{}
+	l.ends, l.moved = append(l.ends, end{Epoch: l.Epoch, Positions: l.moved, Ended: l.Ended}), sources.Positions{}
 	if !found {
 		return nil
 	}

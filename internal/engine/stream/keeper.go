@@ -38,6 +38,7 @@ type keeper struct {
 
 	rows, partial, merge []chain.Link
 	kept                 *kept // nil if the stream has no state
+	tables               *tables
 	sink                 sinks.Sink
 	webhook              *sinks.Webhook // the sink, if it is one
 	clock                *clock.Clock
@@ -75,8 +76,9 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never,
 		},
 		plan: plan, job: job, buffer: sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),
-		clock: clock.New(durationOr(follow.GetLate(), DefaultLate), durationOr(follow.GetIdle(), DefaultIdle)),
-		pace:  pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
+		clock:  clock.New(durationOr(follow.GetLate(), DefaultLate), durationOr(follow.GetIdle(), DefaultIdle)),
+		tables: &tables{readers: map[string]tableReader{}, snapshots: map[string]*snapshot{}},
+		pace:   pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
 	}
 	maps.Copy(k.Positions, plan.GetStart())
 	if plan.Since != nil {
@@ -161,7 +163,7 @@ func (l *lease) run(out io.Writer) (ended bool, err error) {
 	defer l.results.Release()
 	err = l.catchUp()
 	if err == nil && l.ahead == nil && !l.prepares() {
-		if err = l.takeOver(); err == nil {
+		if err = l.takeOver(); err == nil && !l.tables.unsaved {
 			ended, err = l.follow()
 		}
 	}
@@ -207,6 +209,9 @@ func (l *lease) follow() (ended bool, err error) {
 		case !now.Before(l.until) && (went || !ready): // even if more records wait
 			return false, nil
 		case ready:
+			if l.switchTables(now) {
+				return false, nil
+			}
 			if err := l.nextEpoch(now); err != nil {
 				return false, err
 			}

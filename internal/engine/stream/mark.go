@@ -21,6 +21,8 @@ type end struct {
 	// Positions has the fragments that moved since the previous end.
 	Positions sources.Positions
 	Ended     clock.Micros
+	// NewTables means that no window closed, but the snapshots of the tables changed.
+	NewTables bool `json:",omitempty"`
 }
 
 // mark is the progress that a sink commits together with the results.
@@ -36,7 +38,7 @@ type mark struct {
 // marked encodes the mark for the next commit.
 func (k *keeper) marked() ([]byte, error) {
 	m := mark{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since}
-	m.Name, m.Clock, m.Missing, m.Fingerprints, m.Sink = "", nil, nil, nil, nil
+	m.Name, m.Clock, m.Missing, m.Fingerprints, m.Tables, m.Sink = "", nil, nil, nil, nil, nil
 	return k.marks.encode(m)
 }
 

@@ -32,7 +32,7 @@ func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
 		for i := range moved {
 			k.pass([]sources.Piece{{Fragment: fmt.Sprintf("%040d", i), To: int64(k.Epoch)}})
 		}
-		k.ends, k.moved = append(k.ends, end{k.Epoch, k.moved, 0}), sources.Positions{}
+		k.ends, k.moved = append(k.ends, end{Epoch: k.Epoch, Positions: k.moved, Ended: 0}), sources.Positions{}
 		data, err := k.marked()
 		if err != nil {
 			t.Fatal(err)

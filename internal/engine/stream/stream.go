@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/stream/sinks"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
@@ -47,6 +48,11 @@ const (
 type Deps struct {
 	// Make makes a step that runs in each epoch.
 	Make func(*pb.Step) (processor.Step, error)
+	// PackTable writes a table of a program or a function. A step gets these bytes back as a Read, in place
+	// of a table that has OfStages set.
+	PackTable func(ctx context.Context, a *processor.Attempt, step *pb.Step, t *pb.Table, to processor.Output) error
+	// Roots hold the files of the tables; nil allows all.
+	Roots *roots.Roots
 	// Source opens the input.
 	Source func() (sources.Source, error)
 	// Sink opens the destination of the results.
@@ -174,11 +180,15 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 			err = errors.Join(err, k.close())
 		}
 	}()
+	makeStep := s.deps.Make
+	if k.tables.deps = s.deps; len(s.plan.GetKept()) > 0 {
+		makeStep = k.tables.makeStep
+	}
 	for _, c := range []struct {
 		links *[]chain.Link
 		steps []*pb.Step
 	}{{&k.rows, s.plan.GetRows()}, {&k.partial, s.plan.GetPartial()}, {&k.merge, s.plan.GetMerge()}} {
-		if *c.links, err = chain.New(c.steps, s.deps.Make); err != nil {
+		if *c.links, err = chain.New(c.steps, makeStep); err != nil {
 			return nil, err
 		}
 	}
@@ -189,6 +199,9 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 		}
 	}
 	if err = k.load(ctx, from); err != nil {
+		return nil, err
+	}
+	if err = k.tables.complete(ctx, a); err != nil {
 		return nil, err
 	}
 	if k.sink, err = s.deps.Sink(); err != nil {

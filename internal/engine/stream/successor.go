@@ -58,7 +58,7 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 	}
 	next := k.progress
 	next.Inherited = inherited
-	to := end{m.Epoch, m.Positions, clock.Never}
+	to := end{Epoch: m.Epoch, Positions: m.Positions, Ended: clock.Never}
 	if m.Ended != clock.Never && k.plan.GetWindow() != nil {
 		start, err := k.kept.window(ctx, int64(m.Ended))
 		if err != nil {

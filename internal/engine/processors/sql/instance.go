@@ -99,6 +99,7 @@ type instance struct {
 type loadedTable struct {
 	version, columns string
 	user             *query // the last step that has read it
+	reloads          bool   // it comes from the files of a stream's table
 }
 
 // freezeClocks makes the instance's clocks show a time. It is 0 for a query that reads no clock.

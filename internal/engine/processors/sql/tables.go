@@ -156,9 +156,9 @@ func (r *run) defineView(ctx context.Context, i *instance, t *table) error {
 // load reads a table that the instance lacks, or that has changed. If a stream's changed table can't be read,
 // the instance keeps the old one.
 func (r *run) load(ctx context.Context, i *instance, t *table) error {
-	name, now := sqlname.Fold(t.GetName()), loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q}
+	name, now := sqlname.Fold(t.GetName()), loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q, t.GetReloads()}
 	before, loaded := i.tables[name]
-	keep := loaded && t.GetReloads()
+	keep := before.reloads && now.reloads
 	switch {
 	case t.missing != nil && !keep:
 		return t.missing

@@ -1,0 +1,264 @@
+package stream
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// A replay must put each record into the group that it was in before, or the sink counts it twice. So
+// the steps of a stream with state read snapshots of their tables, and checkpoints hold the snapshots.
+// No result depends on a snapshot until a checkpoint has it.
+
+// tablesPause is the least time between two changes of the tables, each of which costs a checkpoint.
+const tablesPause = 2 * time.Second
+
+// snapshot is the content of a table. Checkpoints store its exported fields by name.
+type snapshot struct {
+	// Version identifies the files that were read last, with or without success.
+	Version string
+	// Columns and Rows describe the content.
+	Columns []*pb.Column
+	Rows    int64
+	// Bytes is the length of the content.
+	Bytes int64
+
+	content []byte
+}
+
+// tables holds the snapshots of a stream's tables. It is empty if the stream has no state.
+type tables struct {
+	deps      Deps
+	readers   map[string]tableReader // by tableKey
+	snapshots map[string]*snapshot   // by tableKey
+
+	unsaved   bool      // no checkpoint has the snapshots yet
+	unused    bool      // no epoch has run since they changed
+	checked   bool      // the files were compared with them once
+	notBefore time.Time // the next comparison
+}
+
+// tableReader is a table, and one of the steps that read it.
+type tableReader struct {
+	step  *pb.Step
+	table *pb.Table
+}
+
+// tableKey names a snapshot. Queries, programs and functions each get a table in their own form.
+func tableKey(step *pb.Step, t *pb.Table) string {
+	switch {
+	case step.GetSql() != nil:
+		return "query/" + t.GetName()
+	case step.GetCommand() != nil:
+		return "program/" + t.GetName()
+	}
+	return "function/" + t.GetName()
+}
+
+func tablesOf(step *pb.Step) []*pb.Table {
+	return slices.Concat(step.GetSql().GetTables(), step.GetTables())
+}
+
+// makeStep makes a step that reads snapshots in place of its tables' files.
+func (ts *tables) makeStep(planned *pb.Step) (processor.Step, error) {
+	made, err := ts.deps.Make(planned) // which fails if this worker can't run the step
+	if err != nil || len(tablesOf(planned)) == 0 {
+		return made, err
+	}
+	for _, t := range tablesOf(planned) {
+		ts.readers[tableKey(planned, t)] = tableReader{planned, t}
+	}
+	return &snapshotStep{Step: made, planned: planned, tables: ts}, nil
+}
+
+// complete reads the tables that have no snapshot yet, and drops the snapshots that no step reads.
+func (ts *tables) complete(ctx context.Context, a *processor.Attempt) error {
+	maps.DeleteFunc(ts.snapshots, func(key string, _ *snapshot) bool { return ts.readers[key].table == nil })
+	for key, r := range ts.readers {
+		if ts.snapshots[key] == nil {
+			if err := ts.read(ctx, a, key, ts.version(ctx, r.table)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// refresh reads the tables whose files have changed. A table that can't be read keeps its snapshot.
+// Programs and functions get new tables only once, because they must restart for that.
+func (ts *tables) refresh(ctx context.Context, a *processor.Attempt) {
+	for key, r := range ts.readers {
+		if ts.checked && r.step.GetSql() == nil {
+			continue
+		}
+		old, version := ts.snapshots[key], ts.version(ctx, r.table)
+		if version == "" || version == old.Version {
+			continue
+		}
+		if err := ts.read(ctx, a, key, version); err != nil && ctx.Err() == nil {
+			if old.Version = version; a.Log != nil {
+				a.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because it can't be read now: %v\n", r.table.GetName(), err))
+			}
+		}
+	}
+	ts.checked = true
+}
+
+// version identifies a table's files and columns. It is empty if the files can't be listed.
+func (ts *tables) version(ctx context.Context, t *pb.Table) string {
+	_, files, err := source.OpenTable(ctx, t, source.Options{Roots: ts.deps.Roots})
+	if err != nil {
+		return ""
+	}
+	return files + "/" + digest(&pb.Table{Source: t.GetSource(), Columns: t.GetColumns()})
+}
+
+// read replaces a snapshot.
+func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version string) (err error) {
+	r, content := ts.readers[key], &packed{}
+	quiet := *a
+	quiet.Read = func(int64, int64) {}
+	if r.step.GetSql() != nil {
+		err = ts.query(ctx, &quiet, r.table, content)
+	} else {
+		err = ts.deps.PackTable(ctx, &quiet, r.step, r.table, content)
+	}
+	if err != nil {
+		return err
+	}
+	ts.snapshots[key] = &snapshot{Version: version, Columns: r.table.GetColumns(), Rows: content.rows, Bytes: int64(content.Len()), content: content.Bytes()}
+	ts.unsaved, ts.unused = true, true
+	return nil
+}
+
+// query writes a table's records as a query sees them.
+func (ts *tables) query(ctx context.Context, a *processor.Attempt, t *pb.Table, to processor.Output) error {
+	all := &pb.SqlStep{Query: "FROM " + duckdb.QuoteName(t.GetName()), Columns: format.LineColumns()[:1], Result: t.GetColumns(), Tables: []*pb.Table{t}}
+	step, err := ts.deps.Make(&pb.Step{Processor: &pb.Step_Sql{Sql: all}})
+	if err != nil {
+		return err
+	}
+	return errors.Join(step.Run(ctx, a, processor.Input{}, to), step.Close())
+}
+
+// packed is an output that keeps bytes as they are, and records as a compressed Arrow stream.
+type packed struct {
+	bytes.Buffer
+	stream *ipc.Writer
+	rows   int64
+}
+
+// WriteRecords appends records.
+func (p *packed) WriteRecords(batch arrow.RecordBatch) error {
+	if p.stream == nil {
+		p.stream = ipc.NewWriter(&p.Buffer, ipc.WithSchema(batch.Schema()), ipc.WithZstd())
+	}
+	p.rows += batch.NumRows()
+	return p.stream.Write(batch)
+}
+
+// save writes the snapshots' contents, in the order of their keys.
+func (ts *tables) save(to io.Writer) error {
+	for _, key := range slices.Sorted(maps.Keys(ts.snapshots)) {
+		if _, err := to.Write(ts.snapshots[key].content); err != nil {
+			return err
+		}
+	}
+	ts.unsaved = false
+	return nil
+}
+
+// load reverses save.
+func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
+	for _, key := range slices.Sorted(maps.Keys(heads)) {
+		var content bytes.Buffer
+		if heads[key] == nil {
+			return fmt.Errorf("the table %s has no description", key)
+		}
+		if _, err := io.CopyN(&content, from, heads[key].Bytes); err != nil {
+			return err
+		}
+		heads[key].content, ts.snapshots[key] = content.Bytes(), heads[key]
+	}
+	return nil
+}
+
+// switchTables reads the tables that have changed, if that is due before an epoch, and reports whether
+// any has. The lease must then end. Gathered results delay that, since a checkpoint makes them a file.
+func (l *lease) switchTables(now time.Time) bool {
+	ts := l.tables
+	if ts.unused {
+		ts.unused, ts.notBefore = false, now.Add(tablesPause)
+	}
+	if len(ts.readers) == 0 || now.Before(ts.notBefore) || !l.waiting.Empty() {
+		return false
+	}
+	if ts.refresh(l.ctx, l.a); ts.unsaved {
+		l.Epoch++
+		l.ends, l.moved = append(l.ends, end{Epoch: l.Epoch, Positions: l.moved, Ended: l.Ended, NewTables: true}), sources.Positions{}
+	}
+	return ts.unsaved
+}
+
+// snapshotStep runs a step with the current snapshots of its tables.
+type snapshotStep struct {
+	processor.Step
+	planned *pb.Step
+	tables  *tables
+	used    []*snapshot // by Step
+	reads   []processor.Read
+}
+
+// Run makes the step again if a snapshot has changed, and runs it.
+func (s *snapshotStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	var current []*snapshot
+	for _, t := range tablesOf(s.planned) {
+		current = append(current, s.tables.snapshots[tableKey(s.planned, t)])
+	}
+	if !slices.Equal(current, s.used) {
+		if err := s.use(current); err != nil {
+			return err
+		}
+	}
+	own := *a
+	own.Reads = s.reads
+	return s.Step.Run(ctx, &own, in, out)
+}
+
+// use replaces the step with one that reads snapshots like the outputs of an earlier stage.
+func (s *snapshotStep) use(snapshots []*snapshot) error {
+	step := proto.CloneOf(s.planned)
+	var reads []processor.Read
+	for i, t := range tablesOf(step) {
+		t.OfStages, t.Reloads, t.Columns = true, false, snapshots[i].Columns
+		content := snapshots[i].content
+		reads = append(reads, processor.Read{Table: t.GetName(), Broadcast: "snapshot " + snapshots[i].Version, Parts: []processor.Part{{
+			Rows:    snapshots[i].Rows,
+			Open:    func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil },
+			Records: func(context.Context) processor.Records { return format.ArrowRecords(bytes.NewReader(content)) },
+		}}})
+	}
+	made, err := s.tables.deps.Make(step)
+	if err != nil {
+		return err
+	}
+	old := s.Step
+	s.Step, s.used, s.reads = made, snapshots, reads
+	return old.Close()
+}

@@ -1,0 +1,159 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// feed is a source to which a test adds equal records.
+type feed struct {
+	log
+	records atomic.Int64
+}
+
+func (f *feed) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
+	size := int64(len(f.sample))
+	for at := from["f"]; ctx.Err() == nil; <-time.After(20 * time.Millisecond) {
+		for ; at < f.records.Load()*size; at += size {
+			if err := to.Put(ctx, sources.Piece{Fragment: "f", Name: "f", From: at, To: at + size, Text: slices.Clone(f.sample), Came: time.Now()}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// teams is a stream that counts records by their team in a table.
+type teams struct {
+	*testing.T
+	path       string
+	from       feed
+	to         table
+	again      func() processor.Step
+	step       processor.Step
+	checkpoint []byte
+	leases     int64
+	jobs       int
+}
+
+func (s *teams) write(text string) {
+	if err := os.WriteFile(s.path, []byte(text), 0o600); err != nil {
+		s.Fatal(err)
+	}
+}
+
+// plan begins a job, which replaces the previous one.
+func (s *teams) plan() {
+	job := &pb.JobContext{JobId: fmt.Sprint("job", s.jobs), Spec: &pb.JobSpec{Tables: map[string]string{"teams": s.path}}}
+	if s.jobs++; s.jobs > 1 {
+		job.Writer = "job0"
+	}
+	s.again = following(s, job, "SELECT team AS key, count(*) AS n FROM input JOIN teams ON key = k GROUP BY team", &pb.Follow{}, &s.from, stream.Deps{
+		Every:  3 * time.Second,
+		Source: func() (sources.Source, error) { return &s.from, nil },
+		Sink:   func() (sinks.Sink, error) { return &writer{table: &s.to}, nil },
+	})
+	s.step, s.leases = s.again(), 0
+}
+
+// add adds records, and runs leases until one has lasted its whole time. If it crashes, that lease's
+// checkpoint is lost.
+func (s *teams) add(records int64, crashes bool) {
+	s.from.records.Add(records)
+	for whole := false; !whole; s.leases++ {
+		began, out := time.Now(), &bytesOf{}
+		if err := s.step.Run(s.Context(), attempt(s.leases, 1), checkpointOf(s.checkpoint), out); err != nil {
+			s.Fatal(err)
+		}
+		if whole = time.Since(began) >= 3*time.Second; whole && crashes {
+			s.step.Close()
+			s.step = s.again()
+			return
+		}
+		s.checkpoint = out.Bytes()
+	}
+}
+
+// want compares the last total of each team.
+func (s *teams) want(want string) {
+	s.Helper()
+	s.step.Close()
+	totals := map[string]int{}
+	for _, r := range s.to.rows {
+		totals[r.Key] = r.N
+	}
+	if got := fmt.Sprint(totals); got != want {
+		s.Errorf("got %s, want %s", got, want)
+	}
+}
+
+func TestAChangedTableCountsNoRecordTwice(t *testing.T) {
+	const red, blue, green = "k,team\na,red\n", "k,team\na,blue\n", "team,k,more\ngreen,a,1\n"
+	for name, play := range map[string]func(s *teams){
+		"a crash before the first regular checkpoint": func(s *teams) {
+			s.add(100, true)
+			s.write(blue)
+			s.add(1, false)
+			s.want("map[blue:1 red:100]")
+		},
+		"a change while it runs, and another after a crash": func(s *teams) {
+			s.add(100, false)
+			s.write(blue)
+			s.add(10, true)
+			s.write(green)
+			s.add(1, false)
+			s.want("map[blue:10 green:1 red:100]")
+		},
+		"a later job plans other columns": func(s *teams) {
+			s.add(100, true)
+			s.write(green)
+			s.plan()
+			s.add(1, false)
+			s.want("map[green:1 red:100]")
+		},
+		"a job takes over from an older checkpoint": func(s *teams) {
+			s.add(100, false)
+			older := s.checkpoint
+			s.write(blue)
+			s.add(10, true)
+			s.checkpoint = older
+			s.plan()
+			s.add(1, false)
+			s.want("map[blue:11 red:100]")
+		},
+		"a table that is broken, and then gone": func(s *teams) {
+			s.add(100, true)
+			s.write("k,other\na,1\n")
+			s.add(10, true)
+			os.Remove(s.path)
+			s.add(1, false)
+			s.want("map[red:111]")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := &teams{T: t, path: filepath.Join(t.TempDir(), "teams.csv"), to: table{random: rand.New(rand.NewPCG(1, 1))}}
+				s.from.sample = []byte(record{0, "a"}.line())
+				s.write(red)
+				s.plan()
+				play(s)
+			})
+		})
+	}
+}

@@ -70,7 +70,7 @@ follow: {until: now}
 tables: {users: users, stop-words: words.txt}
 stages:
   - function: zipped
-  - {command: 'cat - "$MILLRACE_TABLE_STOP_WORDS" "$MILLRACE_TABLE_USERS/land=AT/1.csv" | paste -s -d " "', command_options: {shell: true}}
+  - {command: 'cat - "$MILLRACE_TABLE_STOP_WORDS" "$MILLRACE_TABLE_USERS"/*.csv | paste -s -d " "', command_options: {shell: true}}
   - sql: SELECT line, land, count(*) AS n FROM input, users GROUP BY ALL
 `})
 	w.want(w.run("", "run", "--store", "store", "job.yaml"), 0, "line,land,n\n[{2 AT}] [a] a id 2,AT,1\n")

@@ -168,6 +168,10 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 		if d, err = b.derive(ctx, s.GetSql(), false); err != nil {
 			return b.queryError(s, err)
 		}
+	} else if b.flow.format != pb.Format_FORMAT_ARROW { // the partials are made of records, and a program writes text
+		if err := b.selectAll(ctx, b.flow.columns); err != nil {
+			return err
+		}
 	}
 	if d, err = b.narrow(ctx, d); err != nil {
 		return err

@@ -17,6 +17,9 @@
 //
 // # Where each rule is
 //
+//   - Which format has a file? peek in source/sniff.go, FormatOfText in source/content.go.
+//   - Which files are refused? foreignFormats in source/foreign.go, lakeFormats in source/lake.go.
+//   - Which folders give columns? Folders in source/list.go, addFolders in planner/folders.go.
 //   - Where does a record end, and where may a file be cut? End in reader/dialect.go, Start in
 //     reader/start.go.
 //   - Which texts does a guess take for numbers? reader/written.go.

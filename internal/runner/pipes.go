@@ -216,8 +216,13 @@ func (r *run) inlineStdin(ctx context.Context) error {
 		return cantInline("it is larger than 1 MiB")
 	case len(data) == 0:
 		return cantInline("it is empty")
-	case bytes.ContainsRune(data, 0):
+	case bytes.ContainsRune(data, 0) || !source.IsText(data):
 		return cantInline("it is not text")
+	}
+	if s.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {
+		if s.Format = source.FormatOfText(data, source.TakesBytes(r.spec)); s.GetFormat() == pb.Format_FORMAT_CSV {
+			return cantInline("it is csv, not lines")
+		}
 	}
 	s.Files, s.Stdin, s.Records = nil, false, strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
 	if r.spec.Batch == nil {

@@ -74,7 +74,7 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 		if s.Upload {
 			toUpload = r.spec
 		}
-		files, err := collectUploads(ctx, toUpload)
+		files, err := r.collectUploads(ctx, toUpload)
 		if err != nil {
 			return err
 		}

@@ -1,6 +1,7 @@
 package runner
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -137,14 +138,18 @@ func newUploadList(workDir string) *uploadList {
 }
 
 // collectUploads lists the local files to upload with a job: its input files, tables and programs.
-func collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Upload, error) {
+func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Upload, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
 		return nil, err
 	}
 	u := newUploadList(workDir)
+	listing := source.Options{Note: func(sentence string) { r.notef("%s", sentence) }}
 	if len(spec.GetSource().GetFiles()) > 0 {
-		inputs, err := source.List(ctx, spec.GetSource(), source.Options{})
+		inputs, err := source.List(ctx, spec.GetSource(), listing)
+		if err == nil {
+			err = lakeProblem(spec.GetSource(), inputs)
+		}
 		if err != nil {
 			return nil, invalid("%v", err)
 		}
@@ -154,7 +159,9 @@ func collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Upload, error)
 	}
 	// A stream can't use uploaded tables, because it reloads each table when the table changes.
 	if spec.GetFollow() == nil {
-		u.addTables(ctx, api.Tables(spec))
+		if err := u.addTables(ctx, api.Tables(spec), listing); err != nil {
+			return nil, err
+		}
 	}
 	for _, stage := range api.Stages(spec) {
 		if err := u.addPrograms(stage); err != nil {
@@ -183,17 +190,30 @@ func (u *uploadList) add(file *pb.Upload) {
 
 // addTables adds the files of the tables that exist on this machine. It skips other tables, because
 // their files may exist on the workers.
-func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table) {
+func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table, listing source.Options) error {
 	for _, table := range tables {
 		// Ignore the error. If the workers lack the table too, the job fails and reports the missing
 		// table.
-		files, _ := source.List(ctx, table.GetSource(), source.Options{})
+		files, _ := source.List(ctx, table.GetSource(), listing)
+		if err := lakeProblem(table.GetSource(), files); err != nil {
+			return invalid("the table %s: %v", table.GetName(), err)
+		}
 		for _, f := range files {
 			file := uploadOf(f)
 			file.Table, file.TableName = true, table.GetName()
 			u.add(file)
 		}
 	}
+	return nil
+}
+
+// lakeProblem checks that no Parquet file belongs to a Delta, Hudi or Iceberg table. The workers can't
+// check that, because they get only the files.
+func lakeProblem(src *pb.Source, files []*pb.Fragment) error {
+	parquet := slices.DeleteFunc(slices.Clone(files), func(f *pb.Fragment) bool {
+		return cmp.Or(src.GetFormat(), source.FormatCalled(f.GetPath())) != pb.Format_FORMAT_PARQUET
+	})
+	return source.LakeProblem(src, parquet, nil)
 }
 
 // addPrograms adds the files that a stage's program needs. A command needs each file that it names with

@@ -4,14 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
-	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/runner/output"
 )
 
 // Stdout is the value of --output that means standard output.
@@ -29,8 +26,7 @@ func isFileName(path string) bool {
 		return true
 	}
 	_, uncompressed := api.CompressionOf(path)
-	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED ||
-		slices.Contains(output.UnsupportedCompressions, filepath.Ext(path))
+	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED || source.Unwritable(path) != ""
 }
 
 // resolveOutput handles an --output that names a single file or standard output. The client writes both

@@ -60,8 +60,12 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
 		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(),
 	}
+	if len(of.GetFiles()) > 0 {
+		_, _ = source.ListNames(ctx, of, p.source) // for its notes; a pattern may match nothing yet
+	}
 	note := p.source.Note
 	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(rename(sentence)) }}
+	p.source.AsLines = of.GetKafka() != nil   // a topic has no header
 	if p.spec.GetLimits().GetMaxBad() == "" { // a stream has no limit by default
 		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: "100%"}})
 	}

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/millrace/millrace/api"
@@ -80,7 +81,11 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 		source: source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
 		pins:   pins{temp: deps.TempDir}, described: map[*pb.Table]*planner{},
 	}
-	p.source.Note = func(sentence string) { p.plan.Notes = append(p.plan.Notes, sentence) }
+	p.source.Note = func(sentence string) {
+		if !slices.Contains(p.plan.Notes, sentence) { // a table may be listed twice
+			p.plan.Notes = append(p.plan.Notes, sentence)
+		}
+	}
 	if p.spec.GetSink().GetFiles() != nil {
 		p.folder = sink.In(deps.Roots, job)
 	}
@@ -252,6 +257,7 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 	}
 	options, stages := p.source, p.spec.GetStages()
 	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
+	options.AsLines = options.AsLines || source.TakesBytes(p.spec)
 	if p.sniffed, err = source.Sniff(ctx, p.spec.GetSource(), fragments, options); err != nil {
 		return err
 	}

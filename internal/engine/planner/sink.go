@@ -24,6 +24,9 @@ func (b *builder) sink(ctx context.Context) error {
 	if files != nil && b.spec.GetSink().GetParquet() != nil && want != pb.Format_FORMAT_PARQUET {
 		return processor.Fatal("%s", api.NotParquet)
 	}
+	if ext := source.Unwritable(files.GetName()); ext != "" && b.flow.format == pb.Format_FORMAT_ARROW { // a program may write any format
+		return processor.Fatal("sink.files.name: records can't be written as %s: use .parquet, .csv, .json or .arrow", ext)
+	}
 	if err := b.partitionBy(ctx, files.GetPartitionBy()); err != nil {
 		return err
 	}

@@ -1,7 +1,6 @@
 package planner
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"regexp"
@@ -180,8 +179,8 @@ func (p *planner) useOptions(ctx context.Context, t *pb.Table, own *pb.Source) (
 	if shown > pb.Format_FORMAT_LINES && src.GetFormat() == p.defaults.GetFormat() {
 		src.Format = own.GetFormat()
 	}
-	if shown == pb.Format_FORMAT_UNSPECIFIED && src.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && src.GetRecordStart() == "" {
-		src.Format, err = p.formatOfContent(ctx, src, proto.CloneOf(first))
+	if p.defaults != nil && cmp.Or(src.GetFormat(), shown) == pb.Format_FORMAT_UNSPECIFIED {
+		shown, err = p.formatOfContent(ctx, src, proto.CloneOf(first))
 	}
 	if f := cmp.Or(src.GetFormat(), shown); p.defaults != nil && f > pb.Format_FORMAT_CSV {
 		src.Csv, src.RecordStart = own.GetCsv(), own.GetRecordStart()
@@ -194,19 +193,14 @@ func (p *planner) useOptions(ctx context.Context, t *pb.Table, own *pb.Source) (
 	return err
 }
 
-// formatOfContent returns the format of a table's file whose name shows none, such as a pipe. Text
-// is JSON if it begins with a bracket, and otherwise CSV.
+// formatOfContent returns the format of a table's file whose name shows none, such as a pipe.
 func (p *planner) formatOfContent(ctx context.Context, src *pb.Source, f *pb.Fragment) (pb.Format, error) {
-	plain := &pb.Source{Compression: src.GetCompression(), Encoding: src.GetEncoding(), MaxRecordBytes: src.MaxRecordBytes}
-	sniffed, err := source.Sniff(ctx, plain, []*pb.Fragment{f}, p.source)
+	plain := &pb.Source{Files: src.GetFiles(), Compression: src.GetCompression(), Encoding: src.GetEncoding(), MaxRecordBytes: src.MaxRecordBytes}
+	quiet := p.source
+	quiet.Note = nil
+	sniffed, err := source.Sniff(ctx, plain, []*pb.Fragment{f}, quiet)
 	if err != nil {
 		return 0, err
-	} else if sniffed.Format != pb.Format_FORMAT_LINES {
-		return sniffed.Format, nil
 	}
-	start, err := source.ReadStart(ctx, plain, f, 0, p.source)
-	if bytes.IndexAny(bytes.TrimSpace(start.Text), "[{") == 0 {
-		return pb.Format_FORMAT_JSON, err
-	}
-	return pb.Format_FORMAT_CSV, err
+	return sniffed.Format, nil
 }

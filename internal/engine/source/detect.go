@@ -45,36 +45,17 @@ func compressionOf(b []byte) pb.Compression {
 	return pb.Compression_COMPRESSION_NONE
 }
 
-// packedFiles are archives, and compressions that can't be read, with their magic bytes.
-var packedFiles = []struct {
-	at         int
-	mark, name string
-}{
-	{0, "PK\x03\x04", "a ZIP archive (perhaps .xlsx)"}, {257, "ustar", "a tar archive"},
-	{0, "\xfd7zXZ\x00", "compressed by xz"}, {0, "7z\xbc\xaf\x27\x1c", "a 7z archive"}, {0, "Rar!\x1a\x07", "a RAR archive"},
-	{0, "\x04\x22\x4d\x18", "compressed by lz4"},
-}
-
-func packedAs(b []byte) string {
-	for _, p := range packedFiles {
-		if len(b) > p.at && bytes.HasPrefix(b[p.at:], []byte(p.mark)) {
-			return p.name
-		}
-	}
-	return ""
-}
-
 // IsText reports whether a file with this start may be text. Other files don't grow.
 func IsText(start []byte) bool {
-	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && packedAs(start) == "" && isText(binaryFormat(start))
+	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && foreignOf(start) == nil && isText(binaryFormat(start))
 }
 
 // binaryFormat returns Parquet or Arrow if a file's first decompressed bytes show it; otherwise unspecified.
 func binaryFormat(b []byte) pb.Format {
 	switch {
-	case bytes.HasPrefix(b, []byte("PAR1")):
+	case hasMark(b, 0, "PAR1"):
 		return pb.Format_FORMAT_PARQUET
-	case bytes.HasPrefix(b, []byte("ARROW1")), isArrowStream(b):
+	case hasMark(b, 0, "ARROW1"), isArrowStream(b):
 		return pb.Format_FORMAT_ARROW
 	}
 	return pb.Format_FORMAT_UNSPECIFIED

@@ -88,7 +88,7 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 		return nil, err
 	}
 	var list []*pb.Fragment
-	w, named := &walker{ctx: ctx, roots: o.Roots}, map[string]bool{} // of each file so far: an entry is its path
+	w, named := &walker{ctx: ctx, roots: o.Roots, skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
 	for _, entry := range src.GetFiles() {
 		paths, isFile, err := w.entry(entry, Below(src, entry))
 		if err != nil {
@@ -104,8 +104,8 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 			}
 		}
 	}
-	if len(w.links) > 0 && o.Note != nil {
-		o.Note(fmt.Sprintf("links are left out (%d), the first because %v", len(w.links), w.links[0]))
+	if o.Note != nil {
+		w.noteSkipped(list, func(path string) string { return givenName(path, src.GetFiles()[0], folder) }, o.Note)
 	}
 	if len(list) > api.MaxFragments {
 		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), api.MaxFragments)
@@ -114,6 +114,36 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 		return nil, Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", list[i].GetPath())
 	}
 	return list, nil
+}
+
+// noteSkipped counts what the entries match but the list lacks. Another entry may have named it.
+func (w *walker) noteSkipped(list []*pb.Fragment, nameOf func(path string) string, note func(string)) {
+	if len(w.links) > 0 {
+		note(fmt.Sprintf("%s%s, the first because %v", api.SkipNotePrefix, counted(len(w.links), "link", "links"), w.links[0]))
+	}
+	for i := 0; i < len(list) && len(w.skipped) > 0; i++ {
+		for path := list[i].GetPath(); len(path) > 1; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
+			delete(w.skipped, path)
+		}
+	}
+	paths := map[bool][]string{}
+	for path, isHidden := range w.skipped {
+		paths[isHidden] = append(paths[isHidden], path)
+	}
+	if some := paths[true]; len(some) > 0 {
+		note(fmt.Sprintf("%s%s %s: names that begin with _ or . are read only if the path or pattern has that character",
+			api.SkipNotePrefix, counted(len(some), "hidden file or folder,", "hidden files or folders, such as"), nameOf(slices.Min(some))))
+	}
+	if some := paths[false]; len(some) > 0 {
+		note(fmt.Sprintf("%s%s %s", api.SkipNotePrefix, counted(len(some), "pipe, device or link in a loop,", "pipes, devices or links in a loop, such as"), nameOf(slices.Min(some))))
+	}
+}
+
+func counted(n int, one, many string) string {
+	if n == 1 {
+		return "1 " + one
+	}
+	return fmt.Sprint(n, " ", many)
 }
 
 // givenName returns a file's path in the style of its entry: absolute, or relative to a folder. It has

@@ -159,3 +159,27 @@ func TestListDeepAndMany(t *testing.T) {
 		t.Errorf("got %d, %v", len(got), err)
 	}
 }
+
+func TestSkippedFilesAreCounted(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for _, name := range []string{"h/x.csv", "h/_y.csv", "h/.z.txt", "h/_old/a.csv", "h/_SUCCESS", "h/_millrace-job/a", "loop/a"} {
+		write(t, name, "a\n")
+	}
+	if err := os.Symlink("self", "loop/self"); err != nil {
+		t.Fatal(err)
+	}
+	for entries, want := range map[string]string{
+		"h/*.csv":              "skipped 1 hidden file or folder, h/_y.csv",
+		"h/**/*.csv":           "skipped 2 hidden files or folders, such as h/_old",
+		"h":                    "skipped 3 hidden files or folders, such as h/.z.txt",
+		"h/*.csv h/_y.csv":     "",
+		"h h/_old h/.z* h/_y*": "",
+		"loop":                 "skipped 1 pipe, device or link in a loop, loop/self",
+	} {
+		got := ""
+		_, err := ListNames(t.Context(), files(strings.Fields(entries)...), Options{Note: func(note string) { got += note }})
+		if got, _, _ = strings.Cut(got, ":"); got != want || err != nil {
+			t.Errorf("%s: got %q, %v; want %q", entries, got, err, want)
+		}
+	}
+}

@@ -121,11 +121,45 @@ func (d *decompressor) gzip(raw io.Reader) error {
 		gzips.Put(z)
 		reads.Put(b)
 	}
-	d.in = z
-	if err := z.Reset(b); err != io.EOF {
-		return err
+	m := members{z, b}
+	d.in = m
+	return m.next()
+}
+
+// members reads the members of a gzip file. Like zcat, it ignores the zeros with which a tape or a
+// block device pads the file.
+type members struct {
+	z   *gzip.Reader
+	raw *bufio.Reader
+}
+
+// next begins a member.
+func (m members) next() error {
+	err := m.z.Reset(m.raw)
+	if m.z.Multistream(false); err == io.EOF {
+		return io.ErrUnexpectedEOF
 	}
-	return io.ErrUnexpectedEOF
+	return err
+}
+
+// Read returns the next bytes of content.
+func (m members) Read(p []byte) (int, error) {
+	for {
+		n, err := m.z.Read(p)
+		if err != io.EOF {
+			return n, err
+		}
+		c := byte(0)
+		for err = nil; c == 0 && err == nil; {
+			c, err = m.raw.ReadByte()
+		}
+		if err == nil {
+			err = cmp.Or(m.raw.UnreadByte(), m.next())
+		}
+		if n > 0 || err != nil {
+			return n, err
+		}
+	}
 }
 
 func (d *decompressor) zstd(raw io.Reader) error {

@@ -96,7 +96,7 @@ func TestALinkThatLeadsOut(t *testing.T) {
 		files int
 		note  string // a part of it
 	}{
-		"root": {4, "links are left out (5), the first because " + base + "/root/etc/etc"}, "root/*/*.csv": {3, base + "/root/file/s.csv"}, "root/plain": {1, ""},
+		"root": {4, "skipped 5 links, the first because " + base + "/root/etc/etc"}, "root/*/*.csv": {3, base + "/root/file/s.csv"}, "root/plain": {1, ""},
 	} {
 		var notes []string
 		o.Note = func(sentence string) { notes = append(notes, sentence) }

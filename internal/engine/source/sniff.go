@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"fmt"
 	"io"
 	"slices"
 	"strings"
@@ -43,8 +44,8 @@ const longPeekSize = 256 << 10
 // Sniff finds the format of a source's files, which must all have the same. It completes each
 // fragment: its compression, unit, extent, and whether it must stay whole.
 //
-// A file's extension gives its format. Without a known one, the content does: Parquet, Arrow,
-// JSON if the first line is an object, and otherwise lines.
+// The first bytes show Parquet and Arrow. For text, the extension gives the format, or else
+// FormatOfText does.
 func Sniff(ctx context.Context, src *pb.Source, fragments []*pb.Fragment, o Options) (*Sniffed, error) {
 	s := &sniffer{ctx: ctx, source: src, fragments: fragments, options: o, traits: make([]traits, len(fragments))}
 	if s.Format = src.GetFormat(); src.GetRecordStart() != "" {
@@ -53,19 +54,25 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*pb.Fragment, o Opti
 	if err := o.each(ctx, len(fragments), s.peek); err != nil {
 		return nil, err
 	}
+	s.Packed = s.lakeProblem()
+	for _, t := range s.traits {
+		s.Packed = cmp.Or(s.Packed, t.packed)
+	}
+	s.settleGuesses()
 	if err := s.agree(); err != nil {
 		return nil, err
 	}
 	s.FirstLines = make([]string, len(fragments))
 	for i, t := range s.traits {
-		s.Packed, s.Documents = cmp.Or(s.Packed, t.packed), s.Documents || t.document
-		s.FirstLines[i] = t.first
+		s.Documents, s.FirstLines[i] = s.Documents || t.document, t.first
 	}
 	for _, f := range fragments {
 		f.Whole = f.Whole || f.Compression != pb.Compression_COMPRESSION_NONE || encoded(src) || s.Documents
 	}
 	if s.Format == pb.Format_FORMAT_LINES {
 		s.Columns = format.LineColumns()
+	} else if !isText(s.Format) && s.Packed != nil {
+		return nil, s.Packed
 	} else if !isText(s.Format) {
 		return &s.Sniffed, s.readShapes()
 	}
@@ -87,6 +94,8 @@ type sniffer struct {
 // traits is what the name and the start of one file show.
 type traits struct {
 	format   pb.Format
+	guessed  bool   // only the text shows that it is CSV or lines
+	fields   int    // of each line, if it is guessed to be lines though they all have as many
 	first    string // see Sniffed.FirstLines
 	stream   bool   // Arrow data is not in the file format
 	document bool   // see Sniffed.Documents
@@ -103,18 +112,24 @@ func (s *sniffer) peek(i int) error {
 	}
 	buffer := heads.Get().(*[headSize]byte)
 	defer heads.Put(buffer)
-	head, err := s.start(f, buffer[:], peekSize)
+	head, err := s.start(f, buffer[:], peekSize, true)
 	if err != nil {
 		return err
 	}
-	t.format = cmp.Or(s.Format, binaryFormat(head), FormatCalled(f.GetPath()))
-	if t.format == pb.Format_FORMAT_UNSPECIFIED && isObject(head) {
-		t.format = pb.Format_FORMAT_JSON
+	binary := binaryFormat(head)
+	t.packed, t.stream = foreignProblem(f, head), !bytes.HasPrefix(head, []byte("ARROW1"))
+	if binary != pb.Format_FORMAT_UNSPECIFIED && s.Format != pb.Format_FORMAT_UNSPECIFIED && s.Format != binary {
+		t.packed = Problemf("%s: is %s, and not %s: leave out --format", f.GetPath(), formatName(binary), formatName(s.Format))
 	}
-	t.format = cmp.Or(t.format, pb.Format_FORMAT_LINES)
-	t.stream = !bytes.HasPrefix(head, []byte("ARROW1"))
-	if name := packedAs(head); name != "" {
-		t.packed = Problemf("%s: is %s: convert it to text first", f.GetPath(), name)
+	if encoded(s.source) {
+		if head, err = s.start(f, buffer[:], peekSize, false); err != nil {
+			return err
+		}
+	}
+	if t.format = cmp.Or(s.Format, binary, FormatCalled(f.GetPath())); t.format == pb.Format_FORMAT_UNSPECIFIED {
+		if err := s.guess(f, t, head); err != nil {
+			return err
+		}
 	}
 	table := t.format == pb.Format_FORMAT_CSV || t.format == pb.Format_FORMAT_JSON
 	if isUTF16(head) && isText(s.Format) || table && isBareUTF16(head) {
@@ -131,6 +146,78 @@ func (s *sniffer) peek(i int) error {
 	return err
 }
 
+// guess finds the format of a file whose name shows none.
+func (s *sniffer) guess(f *pb.Fragment, t *traits, head []byte) (err error) {
+	asLines := s.options.AsLines
+	if t.packed == nil && isBinary(head) {
+		t.packed = Problemf("%s: is binary data of an unknown format: %s; if it is text, set --format", f.GetPath(), convertAdvice)
+	}
+	isWide := len(head) == peekSize && bytes.Count(head, []byte("\n")) < 2
+	if isWide && !asLines && t.packed == nil && !isObject(head) {
+		if head, err = s.start(f, nil, longPeekSize, false); err != nil {
+			return err
+		}
+	}
+	t.format, t.first = FormatOfText(head, asLines), firstLine(head)
+	switch needsColumns := s.source.GetCsv() != nil || s.source.GetTypes() != "" || s.source.GetAllText(); {
+	case t.format == pb.Format_FORMAT_JSON:
+	case needsColumns:
+		t.format = pb.Format_FORMAT_CSV
+	default:
+		t.guessed = true
+	}
+	if t.guessed && t.format == pb.Format_FORMAT_LINES && !asLines && f == s.fragments[0] {
+		if records := evenRecords(head); records != nil {
+			t.fields = len(records[0])
+		}
+	}
+	return nil
+}
+
+// settleGuesses gives one format to the files that are guessed to be CSV or lines. They are CSV if each
+// is a table, or has the first line of one, and no other file is lines.
+func (s *sniffer) settleGuesses() {
+	first := slices.IndexFunc(s.traits, func(t traits) bool { return t.guessed })
+	if first < 0 {
+		return
+	}
+	headers, format := map[string]bool{}, pb.Format_FORMAT_LINES
+	for _, t := range s.traits {
+		if t.format == pb.Format_FORMAT_CSV {
+			headers[t.first], format = true, pb.Format_FORMAT_CSV
+		}
+	}
+	for i, t := range s.traits {
+		if t.format == pb.Format_FORMAT_LINES && hasContent(s.fragments[i]) && !(t.guessed && headers[t.first]) {
+			format = pb.Format_FORMAT_LINES
+		}
+	}
+	for i := range s.traits {
+		if s.traits[i].guessed {
+			s.traits[i].format = format
+		}
+	}
+	const manyFields = 3 // many logs have one comma in each line
+	switch name, fields := s.fragments[first].GetName(), s.traits[first].fields; {
+	case s.options.Note == nil:
+	case format == pb.Format_FORMAT_CSV && hasContent(s.fragments[first]):
+		s.options.Note(fmt.Sprintf("%sthat %s is CSV (--format csv, or --format lines)", api.GuessNotePrefix, name))
+	case fields >= manyFields:
+		s.options.Note(fmt.Sprintf("%sthat %s is lines: they have %d fields each, but no header (--format lines, or --format csv)", api.GuessNotePrefix, name, fields))
+	}
+}
+
+// lakeProblem is LakeProblem for the Parquet files. The client has checked those that it uploaded.
+func (s *sniffer) lakeProblem() error {
+	var parquet []*pb.Fragment
+	for i, t := range s.traits {
+		if t.format == pb.Format_FORMAT_PARQUET && !s.options.uploaded() {
+			parquet = append(parquet, s.fragments[i])
+		}
+	}
+	return LakeProblem(s.source, parquet, s.options.Roots)
+}
+
 // longJSONStart extends the start of a JSON file whose first line is long.
 func (s *sniffer) longJSONStart(f *pb.Fragment, head []byte) (_ []byte, err error) {
 	text := func() []byte { return bytes.TrimSpace(bytes.TrimPrefix(head, bom)) }
@@ -144,7 +231,7 @@ func (s *sniffer) longJSONStart(f *pb.Fragment, head []byte) (_ []byte, err erro
 	}
 	for size := int64(peekSize); size < most && int64(len(head)) == size && bytes.IndexByte(text(), '\n') < 0; {
 		size = min(most, max(8*size, longPeekSize))
-		head, err = s.start(f, nil, size)
+		head, err = s.start(f, nil, size, false)
 	}
 	return head, err
 }
@@ -177,9 +264,9 @@ func (s *sniffer) open(f *pb.Fragment) (File, error) {
 	return file, nil
 }
 
-// start sets a file's compression, and returns size bytes of its content, decompressed and in UTF-8.
-// They may be in the buffer.
-func (s *sniffer) start(f *pb.Fragment, buffer []byte, size int64) ([]byte, error) {
+// start sets a file's compression, and returns size bytes of its content, decompressed. Unless raw is
+// set, they are in UTF-8. They may be in the buffer.
+func (s *sniffer) start(f *pb.Fragment, buffer []byte, size int64, raw bool) ([]byte, error) {
 	file, err := s.open(f)
 	if err != nil {
 		return nil, err
@@ -194,7 +281,7 @@ func (s *sniffer) start(f *pb.Fragment, buffer []byte, size int64) ([]byte, erro
 	if named, _ := api.CompressionOf(f.GetPath()); found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
 		found = cmp.Or(named, found) // reading will say what is wrong with the file
 	}
-	if f.Compression = cmp.Or(s.source.GetCompression(), found); f.Compression == pb.Compression_COMPRESSION_NONE && !encoded(s.source) {
+	if f.Compression = cmp.Or(s.source.GetCompression(), found); f.Compression == pb.Compression_COMPRESSION_NONE && (raw || !encoded(s.source)) {
 		return head, nil
 	}
 	content, err := openCompressed(f, s.options)
@@ -202,9 +289,11 @@ func (s *sniffer) start(f *pb.Fragment, buffer []byte, size int64) ([]byte, erro
 		return nil, err
 	}
 	defer content.Close()
-	text, err := Decoded(content, s.source)
-	if err != nil {
-		return nil, err
+	text := io.Reader(content)
+	if !raw {
+		if text, err = Decoded(content, s.source); err != nil {
+			return nil, err
+		}
 	}
 	return io.ReadAll(io.LimitReader(text, size))
 }
@@ -229,6 +318,8 @@ func (s *sniffer) agree() error {
 	s.Format = s.traits[leader].format
 	for i, f := range s.fragments {
 		switch inline := f.GetUnit() == pb.Unit_UNIT_RECORDS; {
+		case s.traits[i].format != s.Format && hasContent(f) && s.Packed != nil && !s.options.AsLines:
+			return s.Packed
 		case s.traits[i].format != s.Format && hasContent(f):
 			return Problemf("%s: is %s, but %s is %s: name files of one format, or set --format",
 				s.fragments[leader].GetPath(), formatName(s.Format), f.GetPath(), formatName(s.traits[i].format))

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,6 +17,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/tests/corpus"
 )
 
@@ -69,12 +71,120 @@ func TestSniffAsTold(t *testing.T) {
 	}
 }
 
-func TestPackedFiles(t *testing.T) {
-	dir := t.TempDir()
-	for want, text := range map[string]string{"ZIP": "PK\x03\x04...", "tar": string(compressions[".gz"](strings.Repeat("\x00", 257) + "ustar")), "": "PK\n"} {
-		_, s := planned(t, files(write(t, filepath.Join(dir, "a.log"), text)))
-		if (s.Packed != nil) != (want != "") || want != "" && !strings.Contains(s.Packed.Error(), want) {
-			t.Errorf("%.10q: got %v, want %q", text, s.Packed, want)
+func TestForeignFilesAreNamed(t *testing.T) {
+	dir, gz := t.TempDir(), func(text string) string { return string(compressions[".gz"](text)) }
+	for start, want := range map[string]string{
+		"PK\x03\x04\x14\x00a.csv":                 "ZIP",
+		"PK\x03\x04\x14\x00[Content_Types].xml":   "Excel",
+		"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1":        "Excel",
+		strings.Repeat("\x00", 257) + "ustar\x00": "tar",
+		"Obj\x01\x04\x16avro.schema":              "Avro",
+		"ORC\x0a\x06\x12\x04":                     "ORC",
+		"SQLite format 3\x00":                     "SQLite",
+		"\x01\x02\x03\x04\x05\x06\x07\x08DUCK@":   "DuckDB",
+		"\xfd7zXZ\x00":                            "xz -dc ",
+		"\x89HDF\r\n\x1a\n":                       "HDF5",
+		"\x80\x04\x95":                            "pickle",
+		"%PDF-1.4\n":                              "PDF",
+		"\xff\xd8\xff\xe0":                        "JPEG",
+		"ORCID,name\n1,a\n":                       "",
+		"PAR1,PAR2\n1,2\n":                        "",
+		"the big DUCK\n":                          "",
+		strings.Repeat(" ", 256) + "mustard\n":    "",
+		"\x00\x00\x00a log after a crash\n":       "",
+	} {
+		for _, text := range []string{start, gz(start)} {
+			for _, encoding := range []string{"", "latin-1"} {
+				_, s := planned(t, &pb.Source{Files: []string{write(t, filepath.Join(dir, "a"), text)}, Encoding: encoding})
+				if (s.Packed != nil) != (want != "") || want != "" && !strings.Contains(s.Packed.Error(), want) {
+					t.Errorf("%.20q in %q: got %v, want %q", text, encoding, s.Packed, want)
+				}
+			}
+		}
+	}
+	for text, want := range map[string]string{gz(gz("a\n")): "compressed by gzip", "\xc3\x00\xfe\x01 unknown": "binary data", numbers(t, true, 1): "is Arrow"} {
+		src := files(write(t, filepath.Join(dir, "a"), text))
+		if want == "is Arrow" {
+			src.Format = pb.Format_FORMAT_CSV
+		}
+		if _, s := planned(t, src); s.Packed == nil || !strings.Contains(s.Packed.Error(), want) {
+			t.Errorf("got %v, want %q", s.Packed, want)
+		}
+	}
+	if _, err := sniffed(t, &pb.Source{}, "a.csv", "a\n", "b.avro", "Obj\x01"); err == nil || !strings.Contains(err.Error(), "b.avro: is an Avro file") {
+		t.Errorf("beside a CSV file: %v", err)
+	}
+}
+
+func TestTextWithoutAnExtension(t *testing.T) {
+	const csv, json, lines = "CSV", "JSON", "text lines line,filename,offset"
+	var wide []string
+	for i := range 2000 {
+		wide = append(wide, fmt.Sprint("c", i))
+	}
+	for want, texts := range map[string][]string{
+		csv: {
+			"id,v\n1,10\n", "id,v\r\n1,10", "name\tcity\nAnn\tWien\n", "\ufeff\"Order ID\";Price (EUR)\n7;\"1;\n2\"\n", ",a\n0,x\n", "id, v\n1, 10\n",
+			"a|b\n" + strings.Repeat("1|2\n", 20) + "bad\n", strings.Join(wide, ",") + "\n" + strings.Repeat("1,", 1999) + "1\n",
+		},
+		json: {"[\n{\"v\": 1}\n]", "[1,2]\n[3,4]\n", "{\n  \"a\": 1\n}\n"},
+		lines: {
+			"2026-01-02 10:00:00,123 INFO started\n2026-01-02 10:00:01,007 WARN slow\n",
+			"2026-01-02T10:00:00|200|GET /\n2026-01-02T10:00:01|404|GET /x\n",
+			"Jan  2 10:00:00 host sshd[1]: closed, 1\nJan  2 10:00:01 host sshd[1]: closed, 2\n",
+			"10.0.0.1 - - [02/Jan/2026] \"GET /\" 200 \"(KHTML, like Gecko)\"\n10.0.0.2 - - [02/Jan/2026] \"GET /\" 200 \"(KHTML, like Gecko)\"\n",
+			"[2026-01-02 10:00:00] started\n", "[1] started\n", "INFO,started\nWARN,slow\nINFO,stopped\n",
+			"Hello, world\nGoodbye, moon\n", "a,b\nc\nd,e,f\n", "a,b\n", "word\nanother\n", "1,2\n3,4\n",
+		},
+	} {
+		for _, text := range texts {
+			if got, err := sniffed(t, &pb.Source{}, "a.dat", text); got != want || err != nil {
+				t.Errorf("%.60q: got %q, %v; want %q", text, got, err, want)
+			}
+		}
+	}
+	for want, contents := range map[string][]string{
+		csv:   {"a.csv", "id,v\n1,2\n", "b", "id,v\n", "c", "", "d", "id,v\n3,4\n"},
+		lines: {"a.log", "x\n", "a.log.1", "id,v\n1,2\n"},
+	} {
+		if got, err := sniffed(t, &pb.Source{}, contents...); got != want || err != nil {
+			t.Errorf("%q: got %q, %v; want %q", contents, got, err, want)
+		}
+	}
+}
+
+func TestLakeTablesAreRefused(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for _, name := range []string{
+		"delta/_delta_log/1.checkpoint.parquet", "delta/_delta_log/2.checkpoint.parquet", "delta/a.parquet", "delta/b.parquet", "delta/k=1/a.parquet",
+		"hudi/.hoodie/hoodie.properties", "hudi/2026/01/a.parquet",
+		"ice/metadata/00001-9f.metadata.json", "ice/data/k=1/a.parquet",
+		"plain/metadata/about.metadata.json", "plain/data/a.parquet",
+	} {
+		write(t, name, "{}")
+	}
+	for entries, want := range map[string]string{
+		"delta": "Delta", "delta/*.parquet": "Delta", "**/k=1/a.parquet": "Delta", "delta/k=1": "Delta", "delta/a.parquet delta/b.parquet": "Delta",
+		"hudi/2026": "Hudi", "ice": "Iceberg", "ice/data/**/*.parquet": "Iceberg",
+		"./delta/a.parquet": "can't be read as Parquet", "delta/_delta_log/*": "can't be read as Parquet", "plain/data": "can't be read as Parquet",
+	} {
+		if _, _, err := plan(t, files(strings.Fields(entries)...)); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got %v, want %q", entries, err, want)
+		}
+	}
+}
+
+func TestZerosAfterGzipAreIgnored(t *testing.T) {
+	a, b, zeros := string(compressions[".gz"]("a\n")), string(compressions[".gz"]("b\n")), strings.Repeat("\x00", 70_000)
+	for content, want := range map[string]string{a + "\x00": "a\n", a + b + zeros: "a\nb\n", a + zeros + b: "a\nb\n", a + zeros + "other data": "", a + b[:5]: ""} {
+		var got reader.Sample
+		src := files(write(t, filepath.Join(t.TempDir(), "a.gz"), content))
+		fragments, _, err := plan(t, src)
+		if err == nil {
+			got, err = ReadStart(t.Context(), src, fragments[0], 100, Options{})
+		}
+		if string(got.Text) != want || (err != nil) != (want == "") {
+			t.Errorf("got %q, %v; want %q", got.Text, err, want)
 		}
 	}
 }

@@ -37,6 +37,8 @@ type Options struct {
 	Threads int
 	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.
 	AnyText bool
+	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.
+	AsLines bool
 	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
 	Starts *Starts
 	Job    uint64

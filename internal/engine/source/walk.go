@@ -23,6 +23,9 @@ type walker struct {
 	// links has an error for each link that leads out of the data roots. Any user can make such
 	// a link, so it must not fail the jobs of others.
 	links []error
+	// skipped has the paths that an entry matches but that are not read: true for hidden files and
+	// folders, and false for pipes, devices and links in a loop.
+	skipped map[string]bool
 }
 
 // trail is the folders above a path. It detects links that lead back.
@@ -36,6 +39,11 @@ func (t *trail) holds(info os.FileInfo) bool {
 }
 
 func hidden(name string) bool { return name[0] == '.' || name[0] == '_' }
+
+// isOurs reports whether a hidden name is one that Millrace writes beside its results.
+func isOurs(name string) bool {
+	return name == "_SUCCESS" || strings.HasPrefix(name[1:], "millrace-") || strings.HasPrefix(name, "_progress-")
+}
 
 // hasMeta reports whether a path can be read as a pattern.
 func hasMeta(path string) bool { return strings.ContainsAny(path, `*?[{\`) }
@@ -74,13 +82,17 @@ func (w *walker) match(path string, parts []string, up *trail) error {
 	switch info, err := w.roots.Stat(path); {
 	case matched && isOutside(err):
 		w.links = append(w.links, unreadable(path, err))
-	case matched && errors.Is(err, syscall.ELOOP), (literal || matched && len(parts) > 0) && missing(err):
+	case matched && errors.Is(err, syscall.ELOOP):
+		w.skipped[path] = false
+	case (literal || matched && len(parts) > 0) && missing(err):
 	case err != nil:
 		return unreadable(path, err)
 	case info.Mode().IsRegular() && len(parts) == 0:
 		w.files = append(w.files, path)
 	case info.IsDir() && !up.holds(info):
 		return w.matchEntries(path, parts, &trail{info, up})
+	case !info.IsDir() && len(parts) == 0:
+		w.skipped[path] = false
 	}
 	return nil
 }
@@ -102,7 +114,11 @@ func (w *walker) matchEntries(folder string, parts []string, here *trail) error 
 		switch name := e.Name(); {
 		case err != nil:
 			return err
-		case hidden(name) && part[0] != name[0], part != "**" && !doublestar.MatchUnvalidated(part, name):
+		case part != "**" && !doublestar.MatchUnvalidated(part, name):
+		case hidden(name) && part[0] != name[0]:
+			if (len(rest) == 0 || e.IsDir()) && !isOurs(name) {
+				w.skipped[filepath.Join(folder, name)] = true
+			}
 		case !e.Type().IsRegular():
 			err = w.match(filepath.Join(folder, name), rest, here)
 		case len(rest) == 0:

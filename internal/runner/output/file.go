@@ -9,7 +9,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/api"
@@ -17,9 +16,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 )
-
-// UnsupportedCompressions lists the extensions of compressed files that Millrace can't write.
-var UnsupportedCompressions = []string{".bz2", ".xz", ".lz4", ".zip"}
 
 // file is a single output file that the client writes, as in `-o out.parquet`. The result goes to a
 // temporary file first. That file is renamed when the result is complete.
@@ -40,9 +36,11 @@ type file struct {
 // compression. The file appears only when Commit is called. The caller must close the Writer.
 func Create(path string, overwrite bool) (*Writer, error) {
 	f := &file{path: path, overwrite: overwrite}
-	if ext := strings.ToLower(filepath.Ext(path)); slices.Contains(UnsupportedCompressions, ext) {
-		return nil, api.Errorf(api.Invalid, "can't write %s files: use .gz or .zst", ext)
-	} else if ext != f.extension() && source.FormatCalled(path) > pb.Format_FORMAT_JSON {
+	if ext := source.Unwritable(path); ext != "" {
+		return nil, api.Errorf(api.Invalid, "can't write %s files: use .parquet, .arrow, .csv, .json or .txt, and .gz or .zst to compress text. "+
+			"For a folder, write %s/; for a program's own output, redirect standard output", ext, path)
+	}
+	if ext := strings.ToLower(filepath.Ext(path)); ext != f.extension() && source.FormatCalled(path) > pb.Format_FORMAT_JSON {
 		return nil, api.Errorf(api.Invalid, "can't write %s: only text, CSV and JSON can be compressed this way; remove %s", path, ext)
 	}
 	old, err := os.Stat(path)

@@ -1,0 +1,29 @@
+package cli
+
+import "testing"
+
+func TestOneRuleFindsTheFormat(t *testing.T) {
+	needSQL(t)
+	const table, count = "id,v\n1,10\n", "SELECT count(*) AS n FROM "
+	w := newWorld(t, map[string]string{"a.dat": table, "app.1": "1,a,b\n2,c,d\n"})
+	w.want(w.run("", "run", "--sql", count+"'a.dat'"), 0, "n\n1\n", "guessed that a.dat is CSV")
+	w.want(w.run("", "run", "--sql", count+"input", "a.dat"), 0, "n\n1\n")
+	w.want(w.run(table, "run", "--sql", count+"input", "-"), 0, "n\n1\n")
+	w.want(w.run(table, "run", "--follow", "--sql", "SELECT v FROM input", "-"), 0, "v\n10\n")
+	w.want(w.run("", "run", "--sql", "SELECT max(line) AS line FROM input, 'a.dat'", "app.1"), 0, "line\n\"2,c,d\"\n", "app.1 is lines", "--format csv")
+	w.want(w.run(table, "run", "--batch-records", "1", "--command", "wc -l", "-"), 0, "1\n1\n") // a program gets no header
+}
+
+func TestNoFileIsTakenForSomethingElse(t *testing.T) {
+	needSQL(t)
+	const avro = "Obj\x01\x04\x16avro.schema"
+	w := newWorld(t, map[string]string{"a.avro": avro, "h/x.csv": "a\n1\n", "h/_y.csv": "a\n2\n", "t/_delta_log/1.json": "{}", "t/a.parquet": ""})
+	w.want(w.run(gzipped(avro), "run", "--sql", "FROM input", "-"), 1, "", "/dev/stdin: is an Avro file")
+	w.want(w.run("", "run", "--command", "wc -c", "a.avro"), 0, "17\n")
+	w.want(w.run("", "run", "--sql", "FROM 'h/*.csv'"), 0, "a\n1\n", "skipped 1 hidden file or folder, h/_y.csv")
+	w.want(w.run("", "run", "--sql", "FROM input", "h", "-o", "r.XLSX"), 2, "", "can't write .xlsx files")
+	w.want(w.run("", "run", "--sql", "FROM input", "h", "-o", "out", "--output-name", "{stem}.orc"), 1, "", "can't be written as .orc")
+	c := w.cluster()
+	w.want(c.ask("submit", "--upload", "--sql", "FROM input", "t/"), 2, "", "is a Delta table")
+	w.want(c.askWith("id,v\n1,10\n", "submit", "--sql", "FROM input", "-"), 2, "", "it is csv", "--upload")
+}

@@ -1,0 +1,113 @@
+package source
+
+import (
+	"bytes"
+	"encoding/csv"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// FormatOfText returns the format of a text whose name shows none, given its start. It is JSON if it
+// begins with objects or an array, CSV if it is a table with a header, and otherwise lines. With asLines,
+// only a first line of objects is more than lines.
+func FormatOfText(start []byte, asLines bool) pb.Format {
+	text := bytes.TrimLeft(bytes.TrimPrefix(start, bom), " \t\r\n")
+	switch {
+	case isObject(start):
+		return pb.Format_FORMAT_JSON
+	case asLines || len(text) == 0:
+	case (text[0] == '[' || text[0] == '{') && beginsJSON(text):
+		return pb.Format_FORMAT_JSON
+	case hasHeader(evenRecords(text)):
+		return pb.Format_FORMAT_CSV
+	}
+	return pb.Format_FORMAT_LINES
+}
+
+// TakesBytes reports whether a job's first step is a program that gets its input unchanged. No guess may
+// then take a line for a header.
+func TakesBytes(spec *pb.JobSpec) bool {
+	if len(spec.GetStages()) == 0 {
+		return false
+	}
+	first := spec.GetStages()[0]
+	return first.GetCommand() != "" && first.GetCommandOptions().GetInputFormat() <= pb.Format_FORMAT_LINES && !first.GetCommandOptions().GetWarm()
+}
+
+// evenRecords returns the first records of a text if a delimiter gives nine in ten of them as many fields
+// as the first, which has several. Otherwise it returns nil.
+func evenRecords(text []byte) (best [][]string) {
+	const most = 50
+	if len(text) >= peekSize/2 { // it may be cut off
+		text = WholeLines(text)
+	}
+	first, _, _ := bytes.Cut(text, []byte("\n"))
+	for _, delimiter := range ",\t;|" {
+		if !bytes.ContainsRune(first, delimiter) {
+			continue
+		}
+		r := csv.NewReader(bytes.NewReader(text))
+		r.Comma, r.LazyQuotes = delimiter, true
+		var records [][]string
+		uneven := 0
+		for range most {
+			record, err := r.Read()
+			if err == io.EOF {
+				break
+			} else if err != nil {
+				uneven++
+				continue
+			}
+			records = append(records, record)
+		}
+		even := len(records) > 1 && len(records[0]) > 1 && uneven <= len(records)/9
+		if even && (best == nil || len(records[0]) > len(best[0])) {
+			best = records
+		}
+	}
+	return best
+}
+
+// hasHeader reports whether the first record names the columns. All of its fields must be different
+// names. Either one stands above numbers, or all are single words that don't occur again below.
+func hasHeader(records [][]string) bool {
+	if records == nil {
+		return false
+	}
+	aboveNumbers, words := false, true
+	for i, name := range records[0] {
+		if i == 0 && name == "" { // pandas writes no name above its row numbers
+			continue
+		}
+		if !isName(strings.TrimSpace(name)) || slices.Contains(records[0][:i], name) {
+			return false
+		}
+		numbers, texts := 0, 0
+		for _, record := range records[1:] {
+			value := strings.TrimSpace(record[i])
+			if _, err := strconv.ParseFloat(value, 64); err == nil {
+				numbers++
+			} else if value != "" {
+				texts++
+			}
+			words = words && value != name
+		}
+		aboveNumbers, words = aboveNumbers || numbers > texts, words && !strings.Contains(name, " ")
+	}
+	return aboveNumbers || words
+}
+
+// isName reports whether a field may be a column's name. The times, addresses and paths in logs are not.
+func isName(field string) bool {
+	const longest = 64
+	odd := func(c rune) bool {
+		return !unicode.IsLetter(c) && !unicode.IsDigit(c) && !strings.ContainsRune(" _.-/()%#?", c)
+	}
+	begins := strings.IndexFunc(field, func(c rune) bool { return unicode.IsLetter(c) || c == '_' || c == '#' }) == 0
+	return begins && len(field) <= longest && !strings.ContainsFunc(field, odd)
+}

@@ -1,0 +1,128 @@
+package source
+
+import (
+	"bytes"
+	"path/filepath"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// foreignFormat is a well-known format that Millrace neither reads nor writes.
+type foreignFormat struct {
+	name       string
+	extensions string   // separated by spaces
+	marks      []string // a file has one of them at the offset; none for a format that is text
+	offset     int
+	inside     []string // if there are any, the file's start also contains one of them
+	advice     string   // how to read it; FILE stands for its path
+}
+
+const (
+	convertAdvice = "convert it to Parquet, CSV or JSON first"
+	unpackAdvice  = "unpack it first"
+	excelAdvice   = "save the sheet as CSV first"
+	programAdvice = "it has no records, but --command can give the whole file to a program"
+)
+
+// foreignFormats are tried in order.
+var foreignFormats = []foreignFormat{
+	{name: "an Avro file", extensions: ".avro", marks: []string{"Obj\x01"}, advice: convertAdvice},
+	{name: "an ORC file", extensions: ".orc", marks: []string{"ORC"}, advice: convertAdvice},
+	{name: "a SQLite database", extensions: ".sqlite .sqlite3 .db", marks: []string{"SQLite format 3\x00"},
+		advice: "export a table, as in sqlite3 -csv -header FILE 'SELECT * FROM t' | millrace run … -"},
+	{name: "a DuckDB database", extensions: ".duckdb .ddb", marks: []string{"DUCK"}, offset: 8,
+		advice: `export a table, as in duckdb FILE "COPY t TO 't.parquet'"`},
+	{name: "an Excel workbook or another Office file", extensions: ".xlsx .xlsm .xlsb .ods .docx .pptx", marks: []string{"PK\x03\x04"},
+		inside: []string{"[Content_Types].xml", "_rels/", "docProps/", "xl/worksheets/", "vnd.oasis.opendocument"}, advice: excelAdvice},
+	{name: "an Excel workbook or another Office file", extensions: ".xls .doc", marks: []string{"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1"}, advice: excelAdvice},
+	{name: "an HDF5 file", extensions: ".h5 .hdf5 .hdf", marks: []string{"\x89HDF\r\n\x1a\n"}, advice: convertAdvice},
+	{name: "a NetCDF file", extensions: ".nc", marks: []string{"CDF\x01", "CDF\x02", "CDF\x05"}, advice: convertAdvice},
+	{name: "a Python pickle", extensions: ".pkl .pickle", marks: []string{"\x80\x02", "\x80\x03", "\x80\x04", "\x80\x05"}, advice: convertAdvice},
+	{name: "a NumPy array", extensions: ".npy .npz", marks: []string{"\x93NUMPY"}, advice: convertAdvice},
+	{name: "a file of R", extensions: ".rds .rdata", marks: []string{"X\n\x00\x00\x00", "RDX2\n", "RDX3\n"}, advice: convertAdvice},
+	{name: "a file of SPSS or Stata", extensions: ".sav .dta", marks: []string{"$FL2", "$FL3", "<stata_dta>"}, advice: convertAdvice},
+	{name: "a Feather file of version 1", marks: []string{"FEA1"}, advice: convertAdvice},
+	{name: "a Hadoop sequence file", marks: []string{"SEQ\x06"}, advice: convertAdvice},
+
+	{name: "compressed by xz", extensions: ".xz .lzma", marks: []string{"\xfd7zXZ\x00"}, advice: "use a pipe, as in xz -dc FILE | millrace run … -"},
+	{name: "compressed by lz4", extensions: ".lz4", marks: []string{"\x04\x22\x4d\x18"}, advice: "use a pipe, as in lz4 -dc FILE | millrace run … -"},
+	{name: "compressed by Snappy", extensions: ".snappy .sz", marks: []string{"\xff\x06\x00\x00sNaPpY"}, advice: unpackAdvice},
+	{name: "compressed by lzop", extensions: ".lzo", marks: []string{"\x89LZO\x00"}, advice: unpackAdvice},
+	{name: "a ZIP archive", extensions: ".zip", marks: []string{"PK\x03\x04", "PK\x05\x06"}, advice: unpackAdvice},
+	{name: "a tar archive", extensions: ".tar .tgz", marks: []string{"ustar\x00", "ustar  \x00"}, offset: 257, advice: unpackAdvice},
+	{name: "a 7z archive", extensions: ".7z", marks: []string{"7z\xbc\xaf\x27\x1c"}, advice: unpackAdvice},
+	{name: "a RAR archive", extensions: ".rar", marks: []string{"Rar!\x1a\x07"}, advice: unpackAdvice},
+
+	{name: "a PDF document", extensions: ".pdf", marks: []string{"%PDF-1.", "%PDF-2."}, advice: programAdvice},
+	{name: "a PNG image", extensions: ".png", marks: []string{"\x89PNG\r\n\x1a\n"}, advice: programAdvice},
+	{name: "a JPEG image", extensions: ".jpg .jpeg", marks: []string{"\xff\xd8\xff"}, advice: programAdvice},
+	{name: "a GIF image", extensions: ".gif", marks: []string{"GIF87a", "GIF89a"}, advice: programAdvice},
+	{name: "a TIFF image", extensions: ".tif .tiff", marks: []string{"II*\x00", "MM\x00*"}, advice: programAdvice},
+	{name: "an image, a sound or a video", extensions: ".webp .wav .mp3 .ogg .flac", marks: []string{"RIFF", "ID3", "OggS", "fLaC"}, advice: programAdvice},
+	{name: "an image, a sound or a video", extensions: ".mp4 .mov .heic", marks: []string{"ftyp"}, offset: 4, advice: programAdvice},
+	{name: "a program", marks: []string{"\x7fELF"}, advice: programAdvice},
+
+	{name: "markup", extensions: ".xml .html .yaml .yml"},
+}
+
+// markBytes is how much of a file's start has the marks.
+const markBytes = 512
+
+// hasMark reports whether a file's start has a mark at an offset. A short mark such as ORC may also
+// begin a text, so it counts only if a control character is near.
+func hasMark(start []byte, offset int, mark string) bool {
+	const longMark = 7
+	isControl := func(c byte) bool { return c < ' ' && !strings.ContainsRune("\t\n\f\r\x1b", rune(c)) }
+	if len(start) < offset+len(mark) || string(start[offset:offset+len(mark)]) != mark {
+		return false
+	}
+	return len(mark) >= longMark || !utf8.ValidString(mark) || slices.ContainsFunc(start[:min(len(start), markBytes)], isControl)
+}
+
+// foreignOf returns the format of a file with this start; nil if it is none of the foreign ones.
+func foreignOf(start []byte) *foreignFormat {
+	for i := range foreignFormats {
+		f := &foreignFormats[i]
+		marked := slices.ContainsFunc(f.marks, func(mark string) bool { return hasMark(start, f.offset, mark) })
+		if marked && (f.inside == nil || slices.ContainsFunc(f.inside, func(s string) bool { return bytes.Contains(start, []byte(s)) })) {
+			return f
+		}
+	}
+	return nil
+}
+
+// foreignProblem says why a file has no records, given the start of its decompressed content. It
+// returns nil if the start shows no such reason.
+func foreignProblem(file *pb.Fragment, start []byte) error {
+	if f := foreignOf(start); f != nil {
+		return Problemf("%s: is %s: %s", file.GetPath(), f.name, strings.ReplaceAll(f.advice, "FILE", file.GetName()))
+	}
+	if c := compressionOf(start); c != pb.Compression_COMPRESSION_NONE {
+		return Problemf("%s: its content is compressed by %s: %s", file.GetPath(), api.ShortName(c), unpackAdvice)
+	}
+	return nil
+}
+
+// isBinary reports whether a file's start can't be text. Zeros alone prove nothing, since a log may have
+// some after a crash.
+func isBinary(start []byte) bool {
+	return bytes.IndexByte(start, 0) >= 0 && !utf8.Valid(start[:max(len(start)-utf8.UTFMax, 0)])
+}
+
+// Unwritable returns the extension of a path if it names a well-known format or compression that
+// Millrace can't write; otherwise "".
+func Unwritable(path string) string {
+	compression, name := api.CompressionOf(strings.ToLower(path))
+	if compression == pb.Compression_COMPRESSION_BZIP2 {
+		return ".bz2"
+	}
+	ext := filepath.Ext(name)
+	if slices.ContainsFunc(foreignFormats, func(f foreignFormat) bool { return slices.Contains(strings.Fields(f.extensions), ext) }) {
+		return ext
+	}
+	return ""
+}

@@ -112,7 +112,7 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 	case err != nil:
 		return nil, err
 	case len(shares) == 0 && c.varies(o) != "":
-		return nil, errors.New(c.varies(o) + " would give each batch other rows")
+		return nil, errors.New(c.varies(o) + " could give each batch other rows")
 	case len(shares) > 0 && slices.ContainsFunc(o.groups, func(group []columnID) bool { return len(shares) > 1 || !c.within(shares[0], group) }):
 		return nil, errors.New(groupers[o.name] + " needs all records at once")
 	}

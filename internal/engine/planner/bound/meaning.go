@@ -67,7 +67,11 @@ func (m *meanings) ofColumn(id columnID) meaning {
 	case groupingCall:
 		found = digest(groupingCall, m.ofRows(c.by), m.ofColumns(c.in))
 	case "BOUND_AGGREGATE", "BOUND_WINDOW", "BOUND_UNNEST":
-		found = digest(m.ofRows(c.by), m.ofValue(c.expression, c.in))
+		if isKeyValue(c.expression) {
+			found = m.ofValue(objects(c.expression, "children")[0], c.in)
+		} else {
+			found = digest(m.ofRows(c.by), m.ofValue(c.expression, c.in))
+		}
 	default:
 		found = m.ofValue(c.expression, c.in)
 	}
@@ -126,7 +130,7 @@ func (m *meanings) ofRows(o *operator) meaning {
 	switch o.name {
 	case aggregate:
 		for _, group := range o.groups {
-			parts = append(parts, m.ofSet(group))
+			parts = append(parts, m.ofKeys(group))
 		}
 	case "UNION", "INTERSECT", "EXCEPT", "RECURSIVE_CTE", "PIVOT":
 		parts = append(parts, m.ofColumns(o.in))
@@ -143,7 +147,18 @@ func (m *meanings) ofRows(o *operator) meaning {
 	return m.rows[o]
 }
 
-// ofSet returns the sorted meanings of some columns, each once.
-func (m *meanings) ofSet(ids []columnID) []meaning {
-	return slices.Compact(slices.Sorted(slices.Values(m.ofColumns(ids))))
+// normalizers are the functions through which GROUP BY compares some types. GROUP BY ALL finds the same groups
+// without them.
+var normalizers = []string{"normalized_interval", "timetz_byte_comparable"}
+
+// ofKeys returns the sorted meanings of the keys of a group, each once.
+func (m *meanings) ofKeys(keys []columnID) []meaning {
+	list := m.ofColumns(keys)
+	for i, id := range keys {
+		if c := &m.plan.columns[id]; slices.Contains(normalizers, text(c.expression, "name")) {
+			list[i] = m.ofValue(objects(c.expression, "children")[0], c.in)
+		}
+	}
+	slices.Sort(list)
+	return slices.Compact(list)
 }

@@ -18,8 +18,8 @@ type object = map[string]any
 type Plan struct {
 	document object
 	root     *operator
-	columns  []column // by ID
-	tables   map[int][]columnID
+	columns  []column           // by ID
+	tables   [][]columnID       // the columns of each stand-in; nil if the plan lacks it
 	with     map[int]*withQuery // by DuckDB's index
 	leaves   int                // how many operators without a child were read
 	err      error              // the first part of the plan that is not understood
@@ -102,9 +102,9 @@ func StandIn(table int, values []string) string {
 	return fmt.Sprintf("repeat_row(%s, num_rows := %d)", strings.Join(values, ", "), firstTable+table)
 }
 
-// Read reads the result of json_serialize_plan for a query whose tables are stand-ins. It returns an error
-// for a plan that it doesn't understand.
-func Read(document string) (*Plan, error) {
+// Read reads the result of json_serialize_plan for a query whose tables are stand-ins, with numbers below
+// tables. For a plan that it understands only in part, it returns the plan and an error.
+func Read(document string, tables int) (*Plan, error) {
 	var top object
 	decoder := json.NewDecoder(strings.NewReader(QuoteInfinity(document)))
 	decoder.UseNumber()
@@ -115,7 +115,7 @@ func Read(document string) (*Plan, error) {
 	if len(plans) != 1 {
 		return nil, fmt.Errorf("DuckDB shows no plan for it: %s", text(top, "error_message"))
 	}
-	p := &Plan{document: plans[0], tables: map[int][]columnID{}, with: map[int]*withQuery{}}
+	p := &Plan{document: plans[0], tables: make([][]columnID, tables), with: map[int]*withQuery{}}
 	p.root = p.operator(plans[0])
 	p.use(p.root.out...)
 	return p, p.err
@@ -255,15 +255,15 @@ func (p *Plan) fail(reason string) {
 func (p *Plan) scan(o *operator, n object, in []columnID) {
 	for _, child := range o.children { // DuckDB doesn't number the columns in it
 		child.each(func(below *operator) {
-			if below.table >= 0 {
+			if p.use(below.out...); below.table >= 0 {
 				p.fail("an argument of a table function reads a table")
 			}
 		})
 	}
 	all := p.fresh(objects(n, "returned_types")...)
 	for _, parameter := range objects(n, "named_parameters") {
-		if rows := number(field(parameter, "value")["value"]); text(n, "name") == "repeat_row" && rows >= firstTable {
-			o.table, p.tables[rows-firstTable] = rows-firstTable, all
+		if table := number(field(parameter, "value")["value"]) - firstTable; text(n, "name") == "repeat_row" && table >= 0 && table < len(p.tables) {
+			o.table, p.tables[table] = table, all
 		}
 	}
 	o.out = nil

@@ -197,7 +197,7 @@ func (s *Select) CheckGroups() error {
 		return errors.New(s.volatile + " returns a different value on each call")
 	case hasCollation(o.node["groups"]) || hasCollation(o.node["expressions"]):
 		return ErrCollation
-	case s.HasSets() && len(s.plan.meanings().ofSet(o.keys)) < len(o.keys):
+	case s.HasSets() && len(s.plan.meanings().ofKeys(o.keys)) < len(o.keys):
 		return errors.New("its grouping sets name a key in several ways")
 	}
 	for _, call := range objects(o.node, "expressions") {
@@ -211,7 +211,7 @@ func (s *Select) CheckGroups() error {
 // Aggregates returns the names of the aggregate functions that a SELECT calls.
 func (s *Select) Aggregates() (names []string) {
 	for _, call := range objects(s.aggregate.node, "expressions") {
-		if !s.aggregate.isOwnFirst(call) {
+		if !isKeyValue(call) {
 			names = append(names, text(call, "name"))
 		}
 	}
@@ -224,14 +224,9 @@ func (s *Select) Keys() int { return len(s.aggregate.keys) }
 // HasSets reports whether a SELECT that aggregates has ROLLUP, CUBE or several GROUPING SETS.
 func (s *Select) HasSets() bool { return len(s.aggregate.groups) > 1 }
 
-// IsKey reports whether a column of the answer is a key of a SELECT without grouping sets.
+// IsKey reports whether a column of the answer is a key of a SELECT with GROUP BY ALL.
 func (s *Select) IsKey(column int) bool {
-	if column >= len(s.plan.root.out) {
-		return false
-	}
-	id := s.plan.root.out[column]
-	c := &s.plan.columns[id]
-	return slices.Contains(s.aggregate.keys, id) || c.by == s.aggregate && s.aggregate.isOwnFirst(c.expression)
+	return column < len(s.plan.root.out) && slices.Contains(s.aggregate.keys, s.plan.root.out[column])
 }
 
 // GroupsBy reports whether a SELECT has a key that is computed from a table's row like the first column of

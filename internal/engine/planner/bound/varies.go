@@ -1,6 +1,7 @@
 package bound
 
 import (
+	"math"
 	"slices"
 	"strings"
 )
@@ -11,7 +12,7 @@ import (
 // volatileFunctions may give another value at each call. DuckDB also counts error, which gives none.
 var volatileFunctions = strings.Fields(`
 	current_connection_id current_query current_query_id current_transaction_id currval gen_random_uuid
-	nextval random setseed sleep_ms stats uuid uuidv4 uuidv7 write_log`)
+	nextval pg_sleep random setseed sleep_ms stats uuid uuidv4 uuidv7 write_log`)
 
 // IsVolatile reports whether a function may give another value at each call. The name is in lower case.
 func IsVolatile(function string) bool { return slices.Contains(volatileFunctions, function) }
@@ -61,7 +62,7 @@ func (p *Plan) dependsOnOrder(o *operator) string {
 		if below := o.children[0]; below.name == order {
 			keys = columnsIn(sortKeys(below.node), below.in)
 		}
-		if !p.decide(keys, o.in) {
+		if !p.decide(keys, o.in) && !o.children[0].isUniqueBy(keys) {
 			return "a LIMIT without a total order"
 		}
 	case distinct:
@@ -77,7 +78,8 @@ func (p *Plan) dependsOnOrder(o *operator) string {
 		}
 	case aggregate:
 		for _, e := range objects(o.node, "expressions") {
-			if slices.Contains(orderedAggregates, text(e, "name")) && !o.isOwnFirst(e) && !sortsArguments(e, o.in) {
+			added := o.isScalarSubquery() || isKeyValue(e)
+			if slices.Contains(orderedAggregates, text(e, "name")) && !added && !sortsArguments(e, o.in) {
 				return text(e, "name") + " without a total order"
 			}
 		}
@@ -94,6 +96,18 @@ func (p *Plan) decide(keys, columns []columnID) bool {
 		constant := text(c.expression, "expression_class") == "BOUND_CONSTANT"
 		return (c.read || c.tested) && !constant && !slices.Contains(keys, id)
 	})
+}
+
+// isUniqueBy reports whether an operator's rows are groups whose keys are all among some columns.
+func (o *operator) isUniqueBy(columns []columnID) bool {
+	for o.name == order || o.name == projection || o.name == "FILTER" {
+		o = o.children[0]
+	}
+	return o.name == aggregate && len(o.groups) == 1 && containsAll(columns, o.keys)
+}
+
+func containsAll(ids, wanted []columnID) bool {
+	return !slices.ContainsFunc(wanted, func(id columnID) bool { return !slices.Contains(ids, id) })
 }
 
 // sortKeys returns the expressions of the ORDER BY of an operator or a call.
@@ -127,22 +141,18 @@ func seesOrder(call object) bool {
 func sortsArguments(call object, in []columnID) bool {
 	arguments, keys := objects(call, "children"), columnsIn(sortKeys(field(call, "order_bys")), in)
 	columns := columnsIn(arguments, in)
-	return len(columns) == len(arguments) && !slices.ContainsFunc(columns, func(id columnID) bool { return !slices.Contains(keys, id) })
+	return len(columns) == len(arguments) && containsAll(keys, columns)
 }
 
-// isOwnFirst reports whether DuckDB has added a call of first to an aggregate: for the only row of a scalar
-// subquery, or for the value of a key that it compares in another form.
-func (o *operator) isOwnFirst(call object) bool {
-	scalar := number(o.node["groupings_index"]) == noIndex
-	return scalar || text(call, "alias") == keyValue
-}
+// isScalarSubquery reports whether an aggregate is the one with which DuckDB takes the only row of a subquery.
+// It lacks an index that every SELECT has.
+func (o *operator) isScalarSubquery() bool { return number(o.node["groupings_index"]) == math.MaxInt }
 
-const (
-	// noIndex is what number returns for an index that DuckDB has not set.
-	noIndex = 1<<63 - 1
-	// keyValue is DuckDB's name for the aggregate that keeps the value of a key, such as an interval.
-	keyValue = "__collated_group"
-)
+// isKeyValue reports whether a call is the one with which DuckDB keeps the value of a key that it compares in
+// another form, such as an interval.
+func isKeyValue(call object) bool {
+	return text(call, "name") == "first" && text(call, "alias") == "__collated_group"
+}
 
 // has reports whether an operator, or one below it, satisfies a condition.
 func (o *operator) has(is func(*operator) bool) bool {

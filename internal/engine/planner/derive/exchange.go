@@ -72,7 +72,7 @@ func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extrac
 		case d.Mode == hashed && d.partial:
 			s.hashBy(table, d.key, false)
 		case d.Mode == hashed || !divided && !table.Whole:
-			extracts = append(extracts, &extract{division: d, ref: at.node, table: table, number: i, conditions: s.takeFilters(at)})
+			extracts = append(extracts, &extract{division: d, ref: at.node, table: table, number: i, conditions: s.takeFilters(ctx, query, at, i)})
 		}
 	}
 	if len(extracts) == 0 {

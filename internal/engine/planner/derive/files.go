@@ -2,6 +2,7 @@ package derive
 
 import (
 	"context"
+	"slices"
 	"strings"
 )
 
@@ -9,49 +10,36 @@ import (
 // for which it isn't true don't affect the answer.
 func (d *deriver) fileCondition(ctx context.Context, queries []any) (string, error) {
 	tables := find(queries, isData)
-	if len(tables) != 1 || len(d.in.PerFile) == 0 {
+	if len(tables) != 1 || len(d.in.PerFile) == 0 || selectOf(tables[0]) == nil {
 		return "", nil
 	}
-	table := tables[0].node
-	at := filteringSelect(tables[0])
-	if at == nil || at.node["sample"] != nil || len(list(table, "column_name_alias")) > 0 {
+	root, table := queries[len(queries)-1].(node), tables[0].node
+	found := slices.DeleteFunc(conjuncts(child(selectOf(tables[0]).node, "where_clause")), func(e node) bool {
+		return !namesColumns(e, table, func(name string, _ bool) bool { return d.isPerFile(name) })
+	})
+	if len(found) == 0 {
 		return "", nil
 	}
-	var found []node
-	for _, e := range conjuncts(child(at.node, "where_clause")) {
-		if e = d.ofFile(copyOf(e), alias(table)); e != nil {
-			found = append(found, e)
-		}
+	applicable := d.conditions(ctx, root, inputNumber(root))
+	found = slices.DeleteFunc(found, func(e node) bool {
+		meant := d.conditionsOver(ctx, table, []node{e})
+		return len(meant) == 0 || slices.ContainsFunc(meant, func(c string) bool { return !slices.Contains(applicable, c) })
+	})
+	for i, e := range found {
+		found[i] = unqualified(e, table)
 	}
 	texts, err := printExpressions(ctx, d.q, found)
 	return strings.Join(texts, " AND "), err
 }
 
-// ofFile removes the table names from a condition. It returns nil unless the condition depends on the
-// PerFile columns, and on nothing else.
-func (d *deriver) ofFile(e node, table string) node {
-	named, other := false, false
-	e = rewriteNode(e, func(n node) (node, bool) {
-		switch class(n) {
-		case "COLUMN_REF":
-			parts := names(n)
-			if len(parts) == 2 && sameName(parts[0], table) {
-				parts = parts[1:]
-			}
-			named = true
-			other = other || len(parts) != 1 || !d.isPerFile(parts[0])
-			return column(parts...), true
-		case "FUNCTION":
-			other = other || isVolatile(n)
-		case "SUBQUERY", "LAMBDA", "STAR":
-			other = true
+// unqualified returns a copy of an expression without a table's name before its columns.
+func unqualified(e, table node) node {
+	return rewriteNode(copyOf(e), func(n node) (node, bool) {
+		if parts := names(n); len(parts) > 1 && sameName(parts[0], alias(table)) {
+			return column(parts[1:]...), true
 		}
-		return n, other
+		return n, false
 	})
-	if !named || other {
-		return nil
-	}
-	return e
 }
 
 // isPerFile reports whether a name means a column with one value for each file. The name of a virtual column

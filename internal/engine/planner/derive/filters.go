@@ -1,79 +1,79 @@
 package derive
 
 import (
+	"context"
+	"maps"
 	"slices"
 )
 
-// takeFilters removes the conditions on only one table from its query, and returns them. The table
-// can then be filtered before it is exchanged.
-func (s *spreader) takeFilters(table *place) (conditions []node) {
-	if table.node["sample"] != nil || len(list(table.node, "column_name_alias")) > 0 {
+// takeFilters removes the conditions on only one table from the ON and WHERE around it, and returns them. The
+// table can then be filtered before it is exchanged. Number is the table's in the query's plan.
+func (s *spreader) takeFilters(ctx context.Context, query node, table *place, number int) []node {
+	over := selectOf(table)
+	if over == nil {
 		return nil
 	}
-	at := table
-	for kind(at.parent.node) == "JOIN" {
-		at = at.parent
-	}
-	if kind(at.parent.node) != "SELECT_NODE" || at.parent.node["sample"] != nil || anywhere(at.node, isNatural) {
-		return nil
-	}
-	take := func(holder node, key string) {
+	take := func(holder node, key string) (taken []node) {
 		var rest []node
 		for _, c := range conjuncts(child(holder, key)) {
-			if s.readsOnly(c, table.node, at.node) {
-				conditions = append(conditions, c)
+			if s.namesOnly(c, table.node, child(over.node, "from_table")) {
+				taken = append(taken, c)
 			} else {
 				rest = append(rest, c)
 			}
 		}
-		if holder[key] != nil {
-			holder[key] = conjunction(rest)
+		if len(taken) == 0 {
+			return nil
 		}
+		written, moved, before := holder[key], s.conditionsOver(ctx, table.node, taken), s.conditions(ctx, query, number)
+		holder[key] = conjunction(rest)
+		// The plan must have lost just these conditions, and from places where they could be applied to the table.
+		after := slices.Concat(s.conditions(ctx, query, number), moved)
+		if len(moved) < len(taken) || !slices.Equal(slices.Sorted(slices.Values(before)), slices.Sorted(slices.Values(after))) {
+			holder[key] = written
+			return nil
+		}
+		return taken
 	}
-	if join := table.parent.node; at != table && text(join, "ref_type") == "REGULAR" && join["sample"] == nil &&
-		slices.Contains(matchedJoins[table.key], text(join, "join_type")) {
-		take(join, "condition")
-	}
-	if filteringSelect(table) != nil {
-		take(at.parent.node, "where_clause")
-	}
-	return conditions
+	return slices.Concat(take(table.parent.node, "condition"), take(over.node, "where_clause"))
 }
 
-// filteringSelect returns the SELECT whose WHERE may be applied to a table before its joins; nil if there is none.
-func filteringSelect(table *place) *place {
-	at := table
-	for at.node["sample"] == nil && keepsRows(at.parent.node, at.key) {
-		at = at.parent
-	}
-	if at.node["sample"] != nil || at.key != "from_table" {
+// conditions returns bound.Plan.Conditions of a query; none if its plan is not understood.
+func (d *deriver) conditions(ctx context.Context, query node, table int) []string {
+	plan, err := d.boundPlan(ctx, query)
+	if err != nil {
 		return nil
 	}
-	return at.parent
+	return plan.Conditions(table)
 }
 
-// keepsRows reports whether a join treats each row of one side separately, and never makes its columns NULL.
-func keepsRows(join node, side string) bool {
-	return kind(join) == "JOIN" && slices.Contains([]string{"REGULAR", "CROSS", "NATURAL"}, text(join, "ref_type")) &&
-		slices.Contains(keepingJoins[side], text(join, "join_type"))
+// conditionsOver returns what some conditions mean over a table alone, under its alias.
+func (d *deriver) conditionsOver(ctx context.Context, table node, conditions []node) []string {
+	table = maps.Clone(table)
+	table["column_name_alias"] = []any{}
+	query := selectNode([]any{integer(1)}, table)
+	query["where_clause"] = conjunction(conditions)
+	return d.conditions(ctx, query, 0)
 }
 
-var keepingJoins = map[string][]string{"left": {"INNER", "LEFT", "SEMI", "ANTI"}, "right": {"INNER", "RIGHT"}}
+// namesOnly reports whether a condition seems to depend only on the row of one table in a FROM.
+func (s *spreader) namesOnly(condition, table, from node) bool {
+	return namesColumns(condition, table, func(name string, qualified bool) bool {
+		shared := anywhere(from, func(join node) bool { return hasName(elements[string](join, "using_columns"), name) })
+		return (qualified || !shared) && hasColumn(s.relations[tableName(table)].Columns, name)
+	})
+}
 
-// matchedJoins are the types of joins that ignore the rows of a side that have no match.
-var matchedJoins = map[string][]string{"left": {"INNER", "RIGHT"}, "right": {"INNER", "LEFT", "SEMI", "ANTI"}}
-
-// readsOnly reports whether a condition depends only on the row of one table in a FROM.
-func (s *spreader) readsOnly(condition, table, from node) bool {
-	columns := s.relations[tableName(table)].Columns
+// namesColumns reports whether a condition names columns of a table that are all accepted, and has nothing
+// else on which its value could depend.
+func namesColumns(condition, table node, accept func(name string, qualified bool) bool) bool {
 	other := func(n node) bool {
 		switch parts := names(n); class(n) {
 		case "SUBQUERY", "STAR", "LAMBDA", "POSITIONAL_REFERENCE":
 			return true
 		case "COLUMN_REF":
-			shared := anywhere(from, func(join node) bool { return hasName(elements[string](join, "using_columns"), parts[0]) })
-			own := len(parts) == 1 && !shared || len(parts) == 2 && sameName(parts[0], alias(table))
-			return !own || !hasColumn(columns, parts[len(parts)-1])
+			qualified := len(parts) == 2 && sameName(parts[0], alias(table))
+			return len(parts) > 1 && !qualified || !accept(parts[len(parts)-1], qualified)
 		}
 		return isVolatile(n)
 	}

@@ -41,7 +41,7 @@ func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error
 	if err != nil {
 		return nil, refusal(err)
 	}
-	plan, err := bound.Read(rows[0][0])
+	plan, err := bound.Read(rows[0][0], len(tablesBelow(query)))
 	return plan, cmp.Or(because(err), checkArguments(query))
 }
 
@@ -64,7 +64,7 @@ func inputNumber(query node) int { return slices.IndexFunc(tablesBelow(query), i
 func checkArguments(query node) error {
 	for n := range objects(query) {
 		if kind(n) == "TABLE_FUNCTION" && anywhere(n, isVolatile) {
-			return unsplittable(volatileCalls(n)[0] + "() would give each batch other rows")
+			return unsplittable(volatileCalls(n)[0] + "() could give each batch other rows")
 		}
 	}
 	return nil

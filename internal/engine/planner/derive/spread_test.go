@@ -287,6 +287,10 @@ func TestSpreadEveryWay(t *testing.T) {
 		"SELECT count(DISTINCT t.id), count(*) FROM input, (SELECT id FROM b ORDER BY random() LIMIT 3) t",
 		"SELECT count(DISTINCT t.id) FROM input, (SELECT id FROM b ORDER BY g LIMIT 5) t",
 		"SELECT count(DISTINCT b.id) FROM input, b TABLESAMPLE 4",
+		"SELECT count(*) FROM input WHERE id IN (FROM range(60) USING SAMPLE 30)",
+		"SELECT count(*) FROM input WHERE id IN (SELECT id FROM b ORDER BY random() LIMIT 3)",
+		"SELECT count(DISTINCT u) FROM (SELECT (SELECT uuid()) AS u FROM input)",
+		"SELECT (SELECT max(input.v)) FROM input",
 	} {
 		f.everyWay(query, 3, 2, 7, 1)
 	}

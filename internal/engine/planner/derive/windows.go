@@ -108,13 +108,7 @@ func (g *grouping) window(ctx context.Context, key node, name string) (*Window, 
 // ofInput rewrites a key as an expression over the input alone; nil unless the plan confirms that it is the key.
 func (g *grouping) ofInput(ctx context.Context, key node) node {
 	root := g.spot.target
-	input := alias(find(root, isData)[0].node)
-	key = rewriteNode(copyOf(key), func(n node) (node, bool) {
-		if parts := names(n); len(parts) > 1 && sameName(parts[0], input) {
-			return column(parts[1:]...), true
-		}
-		return n, false
-	})
+	key = unqualified(key, find(root, isData)[0].node)
 	plan, err := g.boundPlan(ctx, selectNode([]any{key}, tableRef(microBatch, "")))
 	if err != nil || !g.spot.bound.GroupsBy(inputNumber(root), plan) {
 		return nil

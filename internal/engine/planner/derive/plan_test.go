@@ -1,0 +1,169 @@
+//go:build cgo
+
+package derive
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+)
+
+// TestTheBinderDecides has queries whose meaning only the binder knows. Each is split or not as listed, and gives
+// DuckDB's rows in DuckDB's order.
+func TestTheBinderDecides(t *testing.T) {
+	w := openWorld(t)
+	w.fill(1, 30)
+	const (
+		few    = "(VALUES (2, 'x'), (3, 'y')) v(id, name)"
+		nocase = "(SELECT k COLLATE NOCASE AS c, id FROM input)"
+	)
+	for kind, queries := range map[Kind][]string{
+		PartialMerge: {
+			"SELECT v.id FROM input LEFT JOIN " + few + " USING (id) ORDER BY id LIMIT 4",
+			"SELECT -id, id FROM input ORDER BY #1 LIMIT 2",
+			"SELECT g, id FROM input ORDER BY COLUMNS(* EXCLUDE g) LIMIT 2",
+			"SELECT id FROM input ORDER BY COLUMNS('^[gt]$') DESC, id LIMIT 1 + 4",
+			"SELECT -id AS z, id AS z FROM input ORDER BY z LIMIT 2",
+			"SELECT -id AS id FROM input ORDER BY id + 0 LIMIT 2",
+			"SELECT k, id FROM input ORDER BY k COLLATE NOCASE DESC NULLS FIRST, id",
+			"SELECT k, count(*) FROM input GROUP BY k ORDER BY 1 COLLATE NOCASE, k",
+			"SELECT count(*) AS n, g FROM input GROUP BY g ORDER BY #2 DESC",
+			"SELECT list_transform([1], y -> y + 1), count(*) FROM input WHERE false GROUP BY ALL",
+			"SELECT iv, count(*) FROM input GROUP BY ALL ORDER BY 1",
+			"SELECT g % 2 AS g, count(*) FROM input GROUP BY g ORDER BY ALL",
+			"SELECT g, sum(id) FROM input GROUP BY g QUALIFY rank() OVER (ORDER BY sum(id)) < 3 ORDER BY 1",
+			"SELECT avg(id), mean(id), count() FROM input WHERE random() < 2",
+			"WITH q AS (FROM input WHERE id > 2) SELECT v.id, k FROM " + few + " LEFT JOIN q USING (id) ORDER BY 1",
+			"WITH q AS (SELECT id FROM input) FROM q UNION ALL FROM q",
+			"FROM range((SELECT max(g) FROM input))",
+		},
+		Direct: {
+			"SELECT id, (SELECT max(e) FROM unnest(l) t(e)) FROM input WHERE id = 3",
+			"WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r WHERE n < 3) SELECT id FROM input WHERE id = (SELECT max(n) FROM r)",
+			"SELECT n, id FROM range(1) t(n), LATERAL (SELECT id FROM input WHERE id = n)",
+			"UNPIVOT (SELECT id, a, g FROM input) ON a, g",
+		},
+		One: {
+			"SELECT (SELECT max(input.id)) FROM input",
+			"SELECT g, (SELECT count(input.id) + 1) FROM input GROUP BY g ORDER BY 1",
+			"SELECT id FROM " + nocase + " ORDER BY c, id",
+			"SELECT count(*) FROM (SELECT DISTINCT c FROM " + nocase + ")",
+			"SELECT count(*) FROM " + nocase + " GROUP BY c ORDER BY 1",
+			"SELECT count(DISTINCT c) FROM " + nocase,
+			"WITH unused AS (FROM input) SELECT 1",
+		},
+	} {
+		for _, query := range queries {
+			if got := w.check(2, query, true); got != kind.String() {
+				t.Errorf("%s: got %s, want %s", query, got, kind)
+			}
+			w.forget()
+		}
+	}
+}
+
+// TestSubqueriesThatMustRunOnce says which subqueries each batch may compute again.
+func TestSubqueriesThatMustRunOnce(t *testing.T) {
+	f := openFleet(t)
+	for subquery, want := range map[string]string{
+		"FROM range(1000) USING SAMPLE 500":                                             "a sample",
+		"SELECT k FROM b TABLESAMPLE 4":                                                 "a sample",
+		"SELECT k FROM b ORDER BY random() LIMIT 3":                                     "random()",
+		"SELECT hash(uuid())":                                                           "uuid()",
+		"FROM unnest([random()])":                                                       "random()",
+		"WITH r AS (SELECT random() AS x) SELECT x + input.v FROM r":                    "random()",
+		"SELECT k FROM b LIMIT 3":                                                       "a LIMIT without a total order",
+		"SELECT k FROM b ORDER BY g LIMIT 3":                                            "a LIMIT without a total order",
+		"FROM unnest((SELECT [k] FROM b LIMIT 1))":                                      "a LIMIT without a total order",
+		"SELECT DISTINCT ON (g) k FROM b":                                               "DISTINCT ON without a total order",
+		"SELECT k FROM b QUALIFY row_number() OVER (PARTITION BY g) = 1":                "a window function without a total order",
+		"SELECT any_value(k) FROM b GROUP BY g":                                         "any_value without a total order",
+		"SELECT k FROM b ORDER BY g, k LIMIT 3":                                         "",
+		"SELECT max(k) FROM b GROUP BY g ORDER BY g LIMIT 2":                            "",
+		"SELECT k FROM b QUALIFY rank() OVER (ORDER BY g) = 1":                          "",
+		"SELECT first(k ORDER BY k) FROM b":                                             "",
+		"SELECT (SELECT avg(k) FROM b) WHERE EXISTS (FROM c)":                           "",
+		"FROM range(9) LIMIT 3":                                                         "",
+		"SELECT w FROM b WHERE b.k = input.k ORDER BY g LIMIT 1":                        "",
+		"SELECT b.k FROM b JOIN (SELECT iv, count(*) AS k FROM c GROUP BY 1) USING (k)": "",
+	} {
+		for _, items := range []string{"id", "count(*)"} {
+			d := f.derive("SELECT " + items + " FROM input WHERE k IN (" + subquery + ")")
+			if once := d.Kind == One; once != (want != "") || once && d.Reason != "one batch: "+want+" could give each batch other rows" {
+				t.Errorf("%s: %s", subquery, d.Reason)
+			}
+		}
+	}
+}
+
+// TestVolatileFunctions finds the functions that an upgrade of DuckDB adds, and macros that hide one.
+func TestVolatileFunctions(t *testing.T) {
+	rows, err := openWorld(t).db.Rows(t.Context(), `SELECT DISTINCT function_name, coalesce(macro_definition, '') FROM duckdb_functions()
+		WHERE stability = 'VOLATILE' AND function_name != 'error' OR function_type = 'macro'`)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, r := range rows {
+		name, words := r[0], strings.FieldsFunc(r[1], func(r rune) bool { return strings.ContainsRune(`"(), .`, r) })
+		if volatile := len(words) == 0 || slices.ContainsFunc(words, bound.IsVolatile); volatile && !bound.IsVolatile(name) {
+			t.Errorf("%s is volatile", name)
+		}
+	}
+}
+
+// TestSamePlan checks the comparison that confirms a rewritten query.
+func TestSamePlan(t *testing.T) {
+	w := openWorld(t)
+	d := &deriver{q: w.db, columns: w.columns}
+	plan := func(query string) *bound.Plan {
+		root, err := parseOne(t.Context(), w.db, query)
+		if err != nil {
+			t.Fatal(err)
+		}
+		plan, err := d.boundPlan(t.Context(), root)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return plan
+	}
+	const twice = " FROM (WITH q AS (SELECT g FROM input) SELECT x.g AS x, y.g AS y FROM q x, q y)"
+	for _, c := range []struct {
+		one, other string
+		same       bool
+	}{
+		{"SELECT g + 1, sum(a) FROM input GROUP BY g", "SELECT x + 1 AS y, s FROM (SELECT count(*), sum(a) AS s, g AS x FROM input GROUP BY 3)", true},
+		{"SELECT sum(a) FROM input GROUP BY g", "SELECT sum(a) FROM input GROUP BY g, k", false},
+		{"SELECT g FROM input GROUP BY ROLLUP (g, k)", "SELECT g FROM input GROUP BY ROLLUP (k, g)", false},
+		{"SELECT sum(a) FROM input", "SELECT sum(DISTINCT a) FROM input", false},
+		{"SELECT sum(a) FROM input", "SELECT sum(g) FROM input", false},
+		{"SELECT a FROM input ORDER BY g", "SELECT a FROM input ORDER BY g DESC", false},
+		{"SELECT b + 9007199254740992 FROM input", "SELECT b + 9007199254740993 FROM input", false},
+		{"SELECT list_transform(l, y -> y + a) FROM input", "SELECT list_transform(l, y -> y + g) FROM input", false},
+		{"SELECT {x: a} FROM input", "SELECT {y: a} FROM input", false},
+		{"SELECT x" + twice, "SELECT y" + twice, false},
+	} {
+		if plan(c.one).Same(plan(c.other)) != c.same {
+			t.Errorf("%s and %s: want the same plan: %v", c.one, c.other, c.same)
+		}
+	}
+}
+
+// TestFiltersGoBeforeExchanges says which conditions are applied before a table is exchanged.
+func TestFiltersGoBeforeExchanges(t *testing.T) {
+	f := openFleet(t)
+	f.use(map[string]int64{"input": 2e9, "b": 1e9}, "input", "b")
+	for rest, want := range map[string]int{
+		"JOIN b USING (k) WHERE w BETWEEN 7 AND 77":                  1,
+		"LEFT JOIN b ON a.k = b.k AND w < 77":                        1,
+		"LEFT JOIN b ON a.k = b.k AND w < 77 WHERE w < 77":           1,
+		"LEFT JOIN b USING (k) WHERE coalesce(w, 0) < 77 AND v < 77": 1,
+		"FULL JOIN b USING (k) WHERE coalesce(v, 0) < 77":            0,
+	} {
+		stages, _ := f.spread(f.derive("SELECT a.id, b.id FROM input a "+rest), Fleet{Partitions: 4, Large: 1 << 20})
+		if len(stages) != 3 || strings.Count(stages[0].Query+stages[1].Query, "77") != want {
+			t.Errorf("%s:\n%s", rest, showStages(stages))
+		}
+	}
+}

@@ -42,3 +42,11 @@ func TestInternalNames(t *testing.T) {
 	w.want(w.run("__time,__window\n2026-01-01 10:00:01,5\n2026-01-01 10:00:02,7\n", "run", "-q", "--follow", "--format", "csv", "--output-format", "csv",
 		"--sql", "SELECT median(__window) AS m FROM input GROUP BY time_bucket(INTERVAL 1 HOUR, __time, current_date::TIMESTAMP)", "-"), 0, "m\n6.0\n")
 }
+
+// A query that scans its input twice stores only the columns that it reads.
+func TestAStoredBatchIgnoresUnreadColumns(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "a,b\n1,x\n"})
+	query := "SELECT count(*) AS n FROM (FROM input) x JOIN input y USING (a)"
+	w.want(w.run("", "run", "-q", "--types", "b BIGINT", "--sql", query, "a.csv"), 0, "n\n1\n")
+}

@@ -29,6 +29,10 @@
 //   - Does a value fit its type? appendValue in reader/column.go.
 //   - Are two names equal? Equal in internal/sqlname/sqlname.go.
 //   - May a query's tables be divided in this way? Check in planner/bound/check.go.
+//   - Which columns does a query read? Uses in planner/bound/uses.go.
+//   - Does a query get a virtual column, and which time do its clocks show? reach in planner/derive/virtual.go,
+//     FreezeClocks in duckdb/clock.go.
+//   - Which types may be the key of a range exchange? rangeTypes in planner/derive/sortkey.go.
 //   - Which way is taken, and which subqueries run first? ways in planner/derive/choose.go,
 //     storeSubqueries in planner/derive/subqueries.go.
 //   - Is a query exchanged, split, or one batch? addDerived in planner/query.go.

@@ -39,11 +39,11 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	case len(p.plan.Columns) == 0:
 		return processor.Fatal("the input has no columns to query: no file holds a record")
 	}
-	err = p.refineGuesses(ctx)
-	p.noteColumns()
 	p.columns = slices.Clone(p.plan.GetColumns())
-	err = cmp.Or(err, p.addFilename())
+	err = p.addFilename()
 	p.addFolders()
+	err = cmp.Or(err, p.refineGuesses(ctx))
+	p.noteColumns()
 	return err
 }
 

@@ -217,24 +217,20 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 		return d, nil
 	}
 	query, narrow := cmp.Or(d.Partial, d.Whole), *d // d may be shared
-	read, err := b.queries.Members(ctx, query, d.BatchColumns)
-	if err != nil || slices.Contains(read, "") { // it may read all columns
+	reads, err := derive.ReadsOf(ctx, b.queries, query, b.inputTable(d.BatchColumns))
+	if err != nil || slices.Contains(reads.Members, "") { // it may read all columns
 		return d, err
 	}
-	unread := func(c *pb.Column) bool {
-		return !slices.Contains(read, c.GetName()) && slices.Contains(plainTypes, c.GetType())
-	}
+	unread := func(c *pb.Column) bool { return slices.Contains(reads.Unread, c.GetName()) }
 	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)
-	// The plan may spell names differently, so check that the query still binds.
-	if read, err = b.queries.Members(ctx, query, narrow.BatchColumns); err != nil || slices.Contains(read, "") || len(narrow.BatchColumns) == 0 {
+	// The query may name a column that it doesn't read, so check that it still binds.
+	narrowed, err := derive.ReadsOf(ctx, b.queries, query, b.inputTable(narrow.BatchColumns))
+	if err != nil || slices.Contains(narrowed.Members, "") || len(narrow.BatchColumns) == 0 {
 		return d, err
 	}
 	b.flow.columns = slices.DeleteFunc(slices.Clone(b.flow.columns), unread)
 	return &narrow, nil
 }
-
-// plainTypes are the types without fields.
-var plainTypes = []string{"VARCHAR", "BIGINT", "DOUBLE", "BOOLEAN", "DATE", "TIMESTAMP", reader.TimestampTZ}
 
 // addTime adds the timeColumns to the rows.
 func (b *builder) addTime(w *derive.Window) {

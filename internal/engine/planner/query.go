@@ -44,7 +44,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	}
 	b.traits = d.Traits
 	defer func() { b.traits = derive.Traits{} }()
-	if err := b.findMembers(ctx, s.GetSql()); err != nil {
+	if err := b.findReads(ctx, s.GetSql()); err != nil {
 		return err
 	}
 	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch && b.graph.source.readers == 1 { // otherwise each file has an answer or another reader
@@ -133,18 +133,24 @@ func (b *builder) checksMembers() bool {
 	return b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_JSON && !b.seen && b.spec.GetFollow() == nil
 }
 
-// findMembers finds the JSON objects of which a checked query reads all fields. It also lets empty
-// columns that the query ignores have any value, since a stream converts them all the same.
-func (b *builder) findMembers(ctx context.Context, query string) error {
-	if !b.checksMembers() && !(b.flow.source && slices.ContainsFunc(b.plan.GetColumns(), (*pb.Column).GetEmpty)) {
+// findReads finds what a query reads of the source's text, if that matters. In a JSON object of which it reads all
+// fields, an unknown one makes the record bad. A column that it ignores may have any value, even if a stream
+// converts it, or a batch is stored to be scanned again.
+func (b *builder) findReads(ctx context.Context, query string) error {
+	hasEmpty := slices.ContainsFunc(b.plan.GetColumns(), (*pb.Column).GetEmpty)
+	matters := b.checksMembers() || hasEmpty || b.traits.Rescans
+	if !matters || !b.flow.source || !b.flow.isText() {
 		return nil
 	}
-	read, err := b.queries.Members(ctx, query, b.flow.columns)
+	reads, err := derive.ReadsOf(ctx, b.queries, query, b.sourceTable(b.flow.columns))
 	for _, c := range b.plan.GetColumns() {
-		c.Empty = c.GetEmpty() && (slices.Contains(read, c.GetName()) || b.graph.source.readers > 1)
+		c.Empty = c.GetEmpty() && (!slices.Contains(reads.Unread, c.GetName()) || b.graph.source.readers > 1)
+	}
+	if b.traits.Rescans {
+		b.flow.unread = reads.Unread
 	}
 	if b.checksMembers() {
-		b.flow.members = read
+		b.flow.members = reads.Members
 	}
 	return err
 }
@@ -218,7 +224,7 @@ func (b *builder) selectAll(ctx context.Context, columns []*pb.Column) error {
 	if err := b.openSQL(ctx); err != nil {
 		return err
 	}
-	if err := b.findMembers(ctx, sql.Table); err != nil {
+	if err := b.findReads(ctx, sql.Table); err != nil {
 		return err
 	}
 	b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, records(columns))
@@ -230,14 +236,28 @@ func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*d
 	if err := b.openSQL(ctx); err != nil {
 		return nil, err
 	}
-	table := derive.Table{Columns: b.flow.columns, Endless: b.spec.GetFollow() != nil, NoPartials: noPartials}
-	for _, t := range b.tables {
+	table := b.inputTable(b.flow.columns)
+	if b.flow.source {
+		table = b.sourceTable(b.flow.columns)
+	}
+	table.Endless, table.NoPartials = b.spec.GetFollow() != nil, noPartials
+	return b.deps.Derived.Derive(ctx, b.queries, query, table)
+}
+
+// inputTable describes a query's input to package derive.
+func (p *planner) inputTable(columns []*pb.Column) derive.Table {
+	table := derive.Table{Columns: columns}
+	for _, t := range p.tables {
 		table.Others = append(table.Others, t.GetName())
 	}
-	if b.flow.source {
-		table.Virtual, table.PerFile = b.virtual(), append(format.NamesOf(b.folders), "filename")
-	}
-	return b.deps.Derived.Derive(ctx, b.queries, query, table)
+	return table
+}
+
+// sourceTable is inputTable for a query that reads the source's files.
+func (p *planner) sourceTable(columns []*pb.Column) derive.Table {
+	table := p.inputTable(columns)
+	table.Virtual, table.PerFile = p.virtual(), append(format.NamesOf(p.folders), "filename")
+	return table
 }
 
 // virtual returns the source's columns that a query may name, though `*` leaves them out. Only
@@ -288,7 +308,7 @@ func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 			b.broadcast(t.GetName())
 		}
 	}
-	step.Members = b.flow.members
+	step.Members, step.Unread = b.flow.members, b.flow.unread
 	b.setTraits(step)
 	return b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: step}}, "sql", out)
 }

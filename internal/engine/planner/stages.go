@@ -23,8 +23,8 @@ type flow struct {
 	python bool
 	// table means that no step has read the files of a table yet.
 	table bool
-	// members are for the query that reads JSON files: see SqlStep.
-	members []string
+	// members and unread are for the query that reads files of text: see SqlStep.
+	members, unread []string
 }
 
 // records returns the flow of Arrow records.

@@ -31,9 +31,10 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 	}
 	later := (len(queries) > 0 || p.graph != nil && p.graph.branches) && len(guessed) > 0 && (!p.seen || p.spec.GetFollow() != nil) // queries get values beyond the sample
 	if later && !p.graph.branches && (api.Restartable(p.spec) || slices.ContainsFunc(guessed, (*pb.Column).GetEmpty)) {
-		if p.plan.PassedOn, err = derive.PassedOn(ctx, p.queries, queries, format.NamesOf(guessed)); err != nil {
+		if p.plan.PassedOn, err = derive.PassedOn(ctx, p.queries, queries, p.sourceTable(p.columns)); err != nil {
 			return err
 		}
+		p.plan.PassedOn = slices.DeleteFunc(p.plan.PassedOn, func(name string) bool { return format.Find(guessed, name) == nil })
 	}
 	for _, c := range guessed {
 		c.Empty = c.GetEmpty() && later && !slices.Contains(p.plan.GetPassedOn(), c.GetName())

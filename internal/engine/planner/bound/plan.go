@@ -137,16 +137,6 @@ const (
 // Reads reports whether a plan scans a table. It doesn't if the table is only in an unused WITH query, for example.
 func (p *Plan) Reads(table int) bool { return p.tables[table] != nil }
 
-// Used returns the indexes of a table's columns on which the answer depends.
-func (p *Plan) Used(table int) (used []int) {
-	for i, id := range p.tables[table] {
-		if c := p.columns[id]; c.read || c.tested {
-			used = append(used, i)
-		}
-	}
-	return used
-}
-
 // operator reads an operator and its children.
 func (p *Plan) operator(n object) *operator {
 	o := &operator{name: strings.TrimPrefix(text(n, "type"), "LOGICAL_"), node: n, table: -1, mark: -1}

@@ -48,9 +48,10 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 	}
 	var tables []*Relation
 	var bytes []int64
+	uses := plan.Uses()
 	for i, t := range tablesBelow(query) {
 		r := s.relations[tableName(t)]
-		tables, bytes = append(tables, r), append(bytes, r.sizeOf(plan.Used(i)))
+		tables, bytes = append(tables, r), append(bytes, r.sizeOf(uses.Read(i)))
 	}
 	cannot = unsplittable("each batch would repeat most of the work")
 	alone, force := s.cost(tables, bytes, bound.Choice{}), s.fleet.Force

@@ -82,8 +82,9 @@ func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extrac
 	if err != nil {
 		return nil, err
 	}
+	uses := plan.Uses()
 	for _, e := range extracts {
-		e.used = plan.Used(e.number)
+		e.used = uses.Read(e.number)
 		for _, c := range e.key {
 			if at := slices.Index(format.NamesOf(e.table.Columns), c.GetName()); !slices.Contains(e.used, at) {
 				e.used = append(e.used, at)

@@ -284,26 +284,22 @@ func (s *spreader) givesFewRows(ctx context.Context, query node) bool {
 	return err == nil && m.Limit >= 0 && m.Limit <= fewRows || outer.Records != nil && outer.Keys() == 0
 }
 
-// copyAll replaces each table of files that a query reads by a stored copy. A copy has the columns
-// that the query may read, judging by their names.
+// copyAll replaces each table of files that a query reads by a stored copy of the columns that it reads.
 func (s *spreader) copyAll(ctx context.Context, query node) error {
-	refs := tablesBelow(query)
-	unnamed := anywhere(query, func(n node) bool {
-		isRow := func(t node) bool { return sameName(alias(t), plainName(n)) }
-		return class(n) == "STAR" || class(n) == "POSITIONAL_REFERENCE" || isNatural(n) || kind(n) == "PIVOT" ||
-			isTable(n) && len(list(n, "column_name_alias")) > 0 || slices.ContainsFunc(refs, isRow)
-	})
+	plan, err := s.boundPlan(ctx, query)
+	if err != nil {
+		return err
+	}
+	refs, uses, read := tablesBelow(query), plan.Uses(), map[string][]int{}
+	for i, ref := range refs {
+		read[tableName(ref)] = append(read[tableName(ref)], uses.Read(i)...)
+	}
 	for _, ref := range refs {
 		table := s.relations[tableName(ref)]
 		if table == nil || table.isStored() {
 			continue
 		}
-		var used []int
-		for i, c := range table.Columns {
-			if unnamed || mentions(query, c.GetName()) {
-				used = append(used, i)
-			}
-		}
+		used := slices.Compact(slices.Sorted(slices.Values(read[tableName(ref)])))
 		stored, err := s.copyTable(ctx, table, used, "", nil)
 		if err != nil {
 			return err

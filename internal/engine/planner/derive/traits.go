@@ -7,18 +7,22 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Traits is what the steps of a query need to know about it. SqlStep has a field for each.
+// Traits is what the steps of a query need to know about it.
 type Traits struct {
 	// ReadsClock means that the query may call a function such as now.
 	ReadsClock bool
 	// Recursive means that it has a recursive WITH query.
 	Recursive bool
+	// Rescans means that it may scan its input more than once.
+	Rescans bool
 	// SetsSeed means that it calls setseed.
 	SetsSeed bool
 }
 
 func traitsOf(queries []any) (t Traits) {
+	t.Rescans = len(find(queries, isData)) > 1
 	for n := range objects(queries) {
+		t.Rescans = t.Rescans || len(withQueries(n)) > 0
 		t.ReadsClock = t.ReadsClock || isClock(n)
 		t.Recursive = t.Recursive || kind(n) == "RECURSIVE_CTE_NODE"
 		t.SetsSeed = t.SetsSeed || functionName(n) == "setseed"

@@ -110,7 +110,7 @@ func TestBadWhereItIsRead(t *testing.T) {
 		wantRows(t, rows, err, "2", "6")
 		checkBad(t, a.bad, []int64{int64(strings.Index(text, "\n") + 1)}, []string{`"y"`})
 		a.bad = nil
-		rows, err = runQuery(t, a, "SELECT x.a + y.c FROM batch x JOIN batch y USING (a) ORDER BY 1", in)
+		rows, err = runSQL(t, a, &pb.SqlStep{Query: "SELECT x.a + y.c FROM batch x JOIN batch y USING (a) ORDER BY 1", Unread: []string{"b"}}, in)
 		wantRows(t, rows, err, "2", "6")
 		checkBad(t, a.bad, []int64{int64(strings.Index(text, "\n") + 1)}, []string{`"y"`})
 	}

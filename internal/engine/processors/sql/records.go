@@ -140,7 +140,7 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 			return r.query(ctx, i)
 		}
 	}
-	return r.overTable(ctx, i, "AS "+r.narrow(ctx, i, v).sql())
+	return r.overTable(ctx, i, "AS "+v.without(r.q.step.GetUnread()).sql())
 }
 
 // exported returns a query whose columns with a VARIANT are text, since Arrow lacks that type.

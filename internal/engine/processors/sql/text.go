@@ -87,22 +87,3 @@ func pick(all []*pb.Column, indexes []int) []*pb.Column {
 	}
 	return picked
 }
-
-// narrow returns a view of text in which the columns that the query ignores are NULL. They then
-// take no time, and their values make no record bad.
-func (r *run) narrow(ctx context.Context, i *instance, v view) view {
-	if r.in.Parts[0].Open == nil || len(r.q.step.GetBefore()) > 0 {
-		return v
-	}
-	read, err := readBy(ctx, i.db, r.q.sql)
-	if err != nil {
-		return v // running the query reports the error
-	}
-	v.names = slices.Clone(v.names)
-	for k, name := range v.names {
-		if !slices.Contains(read, name) {
-			v.names[k] = ""
-		}
-	}
-	return v
-}

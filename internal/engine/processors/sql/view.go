@@ -82,3 +82,15 @@ func checked(value string, c *pb.Column) string {
 	before, after := fmt.Sprintf("the column %q has \"", c.GetName()), fmt.Sprintf("\", which doesn't fit the type %.60s", c.GetType())
 	return fmt.Sprintf("CASE WHEN %s THEN %s ELSE error(%s || left(%[2]s, 60) || %[4]s) END", fits, value, duckdb.QuoteString(before), duckdb.QuoteString(after))
 }
+
+// without returns the view with NULL in some columns. They then take no time, and their values make no record
+// bad.
+func (v view) without(unread []string) view {
+	v.names = slices.Clone(v.names)
+	for i, c := range v.columns {
+		if slices.Contains(unread, c.GetName()) {
+			v.names[i] = ""
+		}
+	}
+	return v
+}

@@ -1,0 +1,168 @@
+package bound
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// Use is how much a query's answer depends on a column.
+type Use int
+
+const (
+	// Unread columns may have any value.
+	Unread Use = iota
+	// Copied columns go into the answer unchanged, and affect nothing else.
+	Copied
+	// Computed columns affect the answer's rows, or values that the query computes.
+	Computed
+)
+
+// Uses says which columns of its tables a query reads. It follows the answer, and all that decides on its
+// rows, back to the scans.
+type Uses struct {
+	plan    *Plan
+	columns map[columnID][]demand
+	visited map[*operator]bool
+}
+
+// demand is the use of a column, or of a field in it.
+type demand struct {
+	use  Use
+	path fieldPath
+}
+
+// fieldPath has the names that lead through STRUCTs to a field, each with a NUL byte after it. It is empty for
+// a whole column.
+type fieldPath string
+
+func pathOf(fields ...string) (path fieldPath) {
+	for _, name := range fields {
+		path += fieldPath(sqlname.Fold(name) + "\x00")
+	}
+	return path
+}
+
+// overlaps reports whether one of two fields is in the other.
+func (p fieldPath) overlaps(other fieldPath) bool {
+	return strings.HasPrefix(string(p), string(other)) || strings.HasPrefix(string(other), string(p))
+}
+
+// Uses finds the uses of all columns.
+func (p *Plan) Uses() *Uses {
+	u := &Uses{plan: p, columns: map[columnID][]demand{}, visited: map[*operator]bool{}}
+	u.rows(p.root)
+	for _, id := range p.root.out {
+		u.column(id, demand{use: Copied})
+	}
+	return u
+}
+
+// Of returns the use of a table's column, or of the field of a STRUCT to which some names lead.
+func (u *Uses) Of(table, column int, fields ...string) (use Use) {
+	if ids := u.plan.tables[table]; column < len(ids) {
+		for _, d := range u.columns[ids[column]] {
+			if d.path.overlaps(pathOf(fields...)) {
+				use = max(use, d.use)
+			}
+		}
+	}
+	return use
+}
+
+// Read returns the indexes of a table's columns on which the answer depends.
+func (u *Uses) Read(table int) (read []int) {
+	for i := range u.plan.tables[table] {
+		if u.Of(table, i) != Unread {
+			read = append(read, i)
+		}
+	}
+	return read
+}
+
+// rows notes the columns that decide which rows an operator gives.
+func (u *Uses) rows(o *operator) {
+	if u.visited[o] {
+		return
+	}
+	u.visited[o] = true
+	for _, child := range o.children {
+		u.rows(child)
+	}
+	switch o.name {
+	case projection, window:
+	case aggregate:
+		u.computed(o.keys)
+	case "UNION":
+		if o.node["setop_all"] == false {
+			u.computed(o.in)
+		}
+	case "INTERSECT", "EXCEPT", "RECURSIVE_CTE", "PIVOT", "GET":
+		u.computed(o.in)
+	default:
+		for _, key := range deciding {
+			u.value(o.node[key], o.in, "")
+		}
+		for _, e := range objects(o.node, "conditions") {
+			u.value(e["left"], o.children[0].out, "")
+			u.value(e["right"], o.children[1].out, "")
+		}
+	}
+}
+
+func (u *Uses) computed(ids []columnID) {
+	for _, id := range ids {
+		u.column(id, demand{use: Computed})
+	}
+}
+
+// column notes a demand for a column, and for the columns of which it is made.
+func (u *Uses) column(id columnID, d demand) {
+	if slices.Contains(u.columns[id], d) {
+		return
+	}
+	u.columns[id] = append(u.columns[id], d)
+	switch c := &u.plan.columns[id]; {
+	case c.expression != nil:
+		u.value(c.expression, c.in, d.path)
+	case c.from >= 0:
+		u.column(c.from, d)
+	case c.by.name == "UNION": // the type of each side depends on the other's
+		for _, side := range c.by.children {
+			u.column(side.out[id-c.by.first], demand{Computed, d.path})
+		}
+	}
+}
+
+// value notes the columns that a field of an expression is computed from. Its references mean the columns in.
+func (u *Uses) value(v any, in []columnID, path fieldPath) {
+	switch v := v.(type) {
+	case []any:
+		for _, e := range v {
+			u.value(e, in, "")
+		}
+	case object:
+		if text(v, "expression_class") == "BOUND_REF" {
+			u.column(in[number(v["index"])], demand{Computed, path})
+		} else if of, name := extractedField(v); of != nil {
+			u.value(of, in, pathOf(name)+path)
+		} else {
+			for key, e := range v {
+				if key != "function_data" { // a lambda's references mean its own arguments
+					u.value(e, in, "")
+				}
+			}
+		}
+	}
+}
+
+// extractedField returns the STRUCT and the name of an expression such as s.x; nil for other expressions.
+func extractedField(e object) (of object, name string) {
+	if arguments := objects(e, "children"); text(e, "name") == "struct_extract" && len(arguments) == 2 {
+		if name = text(field(arguments[1], "value"), "value"); name != "" {
+			return arguments[0], name
+		}
+	}
+	return nil, ""
+}

@@ -1,7 +1,7 @@
 // Package engine has no code of its own. Its subpackages decide what happens to data, and know
 // neither leases nor gRPC: the worker calls them for each attempt.
 //
-//	planner      makes a job's plan; derive splits a query, and bound checks the split
+//	planner      makes a job's plan; bound decides where a query may be split, and derive writes the parts
 //	source       lists files, and opens parts of them
 //	reader       decodes CSV, JSON and lines into Arrow batches
 //	format       converts between a step's input or output and the file formats
@@ -33,6 +33,11 @@
 //   - Does a query get a virtual column, and which time do its clocks show? reach in planner/derive/virtual.go,
 //     FreezeClocks in duckdb/clock.go.
 //   - Which types may be the key of a range exchange? rangeTypes in planner/derive/sortkey.go.
+//   - What are a query's sort keys, group keys and aggregates? Select in planner/bound/select.go.
+//   - Which subqueries must run only once? varies in planner/bound/varies.go.
+//   - Does a rewritten query mean the same? Same in planner/bound/meaning.go.
+//   - May a condition be applied before a join, or skip files? Conditions in planner/bound/conditions.go.
+//   - Which SELECT is split into partials and a merge? findSpot in planner/derive/spot.go.
 //   - Which way is taken, and which subqueries run first? ways in planner/derive/choose.go,
 //     storeSubqueries in planner/derive/subqueries.go.
 //   - Is a query exchanged, split, or one batch? addDerived in planner/query.go.

@@ -30,7 +30,7 @@ const (
 func (b *builder) whyOneQuery(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) string {
 	switch reason := b.whyOneQueryBySize(tables); {
 	case b.isSmall():
-		return "one batch, since the input is small"
+		return reason
 	case d.PrefixLimit != nil || !b.mayBeOneBatch():
 		return ""
 	case reason != "":
@@ -46,6 +46,8 @@ func (b *builder) whyOneQueryBySize(tables []*derive.Relation) string {
 	switch {
 	case !b.mayBeOneBatch():
 		return ""
+	case b.isSmall():
+		return "one batch, since the input is small"
 	case bytesOf(tables[1:]) > largeBytes:
 		return "one batch: on one machine, all threads share the hash tables of its joins"
 	case tables[0].Columnar && tables[0].Bytes > largeBytes && tables[0].Bytes < quickParquetBytes:

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // tlsCluster starts a coordinator with TLS that can sign certificates.
@@ -67,7 +68,11 @@ func TestJoiningByToken(t *testing.T) {
 	if second.facts["name"] != name {
 		t.Errorf("it was %s, and is %s", name, second.facts["name"])
 	}
-	c.want(c.run("", submit...), 0, "3\n")
+	children, err := longtest.Children(second.cmd.Process.Pid)
+	if err != nil || len(children) != 1 || syscall.Kill(children[0], syscall.SIGKILL) != nil {
+		t.Fatalf("the worker's child can't be killed: %v, %v", children, err)
+	}
+	c.want(c.run("", submit...), 0, "3\n") // the next child has the certificate too
 	c.want(c.run("", "worker", "--token", "worker.token", "--name", "another"), 2, "", "the token old expired at")
 
 	ready := func(w *pb.Worker) bool { return w.Name == name && w.State == pb.WorkerState_WORKER_STATE_READY }

@@ -32,7 +32,8 @@ func WithLimits(ctx context.Context, l Limits) context.Context {
 	return context.WithValue(ctx, limitsKey{}, l)
 }
 
-// WithoutLimit is for a statement that reads files, or grows with their number. It must not contain a user's query.
+// WithoutLimit is for a statement that reads files, or grows with their number. Any SQL of a user in it
+// must have been planned within the limits before.
 func WithoutLimit(ctx context.Context) context.Context { return WithLimits(ctx, Limits{}) }
 
 // checkEvery is the interval at which the limits are checked.

@@ -128,7 +128,7 @@ func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
 		}
 		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}
-	kept, err := p.queries.RowsAt(ctx, now, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
+	kept, err := p.queries.RowsAt(duckdb.WithoutLimit(ctx), now, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
 		index, strings.Join(rows, ", "), strings.Join(names, ", "), d.FileCondition))
 	if err != nil || len(kept) == len(fragments) {
 		return ctx.Err() // if the condition fails on a value, all files stay

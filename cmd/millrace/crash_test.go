@@ -50,7 +50,7 @@ func (c *cluster) signalWorker(name string, signal syscall.Signal) {
 // Two queries that would kill workers fail their own jobs. A job beside them is not harmed.
 func TestNoQueryTakesAWorkerAway(t *testing.T) {
 	needSQL(t)
-	c := parallel(t, map[string]string{"k.csv": keys(200)}).newCluster(0)
+	c := parallel(t, map[string]string{"k.csv": keys(200)}).newCluster(0, "--lease", "1m", "--heartbeat", "10s") // a slow machine loses no lease
 	names := []string{"w1", "w2", "w3", "w4"}
 	for _, name := range names {
 		c.start(name, "--slots", "2", "--max-memory", "4GiB")

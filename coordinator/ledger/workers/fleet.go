@@ -3,7 +3,8 @@
 //
 // There are two signs of a worker's death: its session ends or falls silent, and gossip reports it
 // dead or its port is closed. With both, the worker is dead. With only one, it gets no new leases,
-// and keeps its present ones until they expire.
+// and keeps its present ones until they expire. If the session of a supervised worker has ended, gossip's
+// verdict is no sign, because the supervisor may be starting another process.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package workers

@@ -96,7 +96,14 @@ func (w *Worker) silentAt() plan.Time { return w.Heard.Add(3 * w.Heartbeat) }
 
 // Dead reports whether the worker shows both signs of death.
 func (w *Worker) Dead(at plan.Time) bool {
-	return w.reportedDead() && (!w.Attached || at >= w.silentAt())
+	return w.reportedDead() && (!w.Attached || at >= w.silentAt()) && !w.mayRestart()
+}
+
+// mayRestart reports whether the worker's supervisor may be replacing a crashed process. Gossip knows
+// only the old process, so its verdict says nothing about the next one, which will report the crash.
+func (w *Worker) mayRestart() bool {
+	gone := w.portClosed || w.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT
+	return w.Supervisor != 0 && !w.Attached && !gone
 }
 
 // reportedDead reports whether the worker shows the sign of death that doesn't depend on its session.

@@ -83,6 +83,7 @@ func (k *worker) crash() {
 		k.link.cut()
 	}
 	k.crashes++
+	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_DEAD) // gossip may be faster than the restart
 	k.w.after(k.w.between(time.Millisecond, time.Second), k.revive)
 }
 

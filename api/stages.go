@@ -99,7 +99,7 @@ func (c *checker) stageName(spec *pb.JobSpec, all []placedStage, i int) {
 	case spec.GetFollow() != nil: // its queries can't name stages
 	case IsInputName(name):
 		c.add(at, "is "+quoted(name), "queries use that name for their input; choose another")
-	case hasTable(spec, name):
+	case HasTable(spec, name):
 		c.add(at, "is "+quoted(name), "a table has that name already")
 	}
 }
@@ -114,7 +114,7 @@ func (c *checker) reads(spec *pb.JobSpec, all []placedStage, i int) {
 		c.add(at, "names its own stage", "leave it out, or name an earlier stage")
 	case index > i:
 		c.add(at, fmt.Sprintf("is %s, which runs later", quoted(name)), "move "+all[index].at+" before this stage")
-	case index < 0 && !isSource && !hasTable(spec, name):
+	case index < 0 && !isSource && !HasTable(spec, name):
 		known := append(slices.Sorted(maps.Keys(spec.GetTables())), SourceName)
 		for _, s := range all[:i] {
 			if s.GetName() != "" {
@@ -145,7 +145,8 @@ func stageIndex(stages []placedStage, name string) int {
 	return slices.IndexFunc(stages, func(s placedStage) bool { return sqlname.Equal(s.GetName(), name) })
 }
 
-func hasTable(spec *pb.JobSpec, name string) bool {
+// HasTable reports whether a job has a named table.
+func HasTable(spec *pb.JobSpec, name string) bool {
 	for table := range spec.GetTables() {
 		if sqlname.Equal(table, name) {
 			return true

@@ -150,6 +150,7 @@ func (j *newJob) parse(args []string) (err error) {
 		return &exitError{statusUsage, err}
 	}
 	j.report.file, j.report.overwrite, j.report.query = j.OutputFile, j.Overwrite, j.Query
+	j.report.format, j.report.csv = cmp.Or(j.report.format, j.Format), j.CSV
 	return nil
 }
 

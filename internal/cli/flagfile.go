@@ -17,9 +17,9 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/runner"
 )
@@ -191,7 +191,7 @@ func (a *app) isInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo) b
 			return slices.ContainsFunc(found, func(f *pb.Fragment) bool { return isSameFile(f.GetPath(), file) })
 		})
 	}
-	return includes(spec.GetSource()) || slices.ContainsFunc(api.Tables(spec), func(t *pb.Table) bool { return includes(t.GetSource()) })
+	return includes(spec.GetSource()) || slices.ContainsFunc(catalog.Tables(ctx, spec), func(t *pb.Table) bool { return includes(t.GetSource()) })
 }
 
 // allows reports whether the file at path may be replaced.

@@ -31,7 +31,11 @@ func shop(t *testing.T) (w *world, answer func(query string) string) {
 	exec(fmt.Sprintf("SET file_search_path = '%s'; COPY (SELECT i AS n, i %% 4 AS id, 2020 + i %% 3 AS year FROM range(300) r(i)) TO '%[1]s/orders' (FORMAT parquet, PARTITION_BY year)", w.dir))
 	return w, func(query string) string {
 		path := filepath.Join(t.TempDir(), "answer.csv")
-		exec("COPY (" + query + ") TO '" + path + "'")
+		last := strings.LastIndexByte(query, ';') + 1 // after any macros and views
+		if !strings.HasPrefix(query, "CREATE") {
+			last = 0
+		}
+		exec(query[:last] + "COPY (" + query[last:] + ") TO '" + path + "'")
 		text, err := os.ReadFile(path)
 		if err != nil || strings.Count(string(text), "\n") < 2 {
 			t.Fatalf("%s: %q, %v", query, text, err)
@@ -80,12 +84,14 @@ func TestQueriesNameFiles(t *testing.T) {
 func TestMistakesInTables(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.csv": "id\n1\n", "b.csv": "n\n1\n", "job.yaml": "stages: [{sql: FROM t}]\ntables: {t: a.csv}\ntable_options: {t: {files: [x], csv: {quote: ab}}}\n"})
 	needSQL(t)
-	w.wantHelp("no input", "--sql", "SELECT 1")
+	w.wantHelp("--table NAME=job:k3x9a-7", "--sql", "FROM 'job:k3x9a-7'")
+	w.wantHelp("there is no table", "--sql", "FROM orders")
+	w.wantHelp("delta_scan is not supported", "--sql", "FROM delta_scan('t')")
 	w.wantHelp("no input", "--sql", "FROM input, 'a.csv'")
 	w.wantHelp("no input", "--follow", "--sql", "FROM 'a.csv'")
 	w.wantHelp("s3:// is not supported", "--sql", "FROM 's3://b/a.csv'")
 	w.wantHelp("--table-option 'b.FLAG=VALUE'", "--sql", "FROM input, b", "--table", "b=*.csv", "a.csv")
-	w.wantHelp("only in case", "--sql", "FROM 'a.csv', 'A.csv'")
+	w.wantHelp("only in case", "--sql", "FROM a", "--table", "a=a.csv", "--table", "A=b.csv")
 	w.wantHelp("names no table", "--sql", "FROM 'a.csv'", "--table-option", "b.types=id INT")
 	w.wantHelp("TABLE.FLAG=VALUE", "--sql", "FROM 'a.csv'", "--table-option", "a.csv.output=x")
 	w.wantHelp("there is no column di", "--sql", "FROM 'a.csv'", "--types", "di INT")

@@ -45,6 +45,7 @@ type reportOptions struct {
 	format    string // from --output-format; empty to choose automatically
 	file      string // the result file from --output; empty if the result goes to standard output or a folder
 	overwrite bool
+	csv       output.Dialect
 	query     jobflags.Query // lets errors point into the query's file
 }
 
@@ -157,7 +158,7 @@ func (r *reporter) openOutput() (err error) {
 	default:
 		r.out = newOutput(r.app.stdout, r.conn, r.bar.stop)
 	}
-	r.out.Format = r.options.format
+	r.out.Format, r.out.CSV = r.options.format, r.options.csv
 	if r.spec == nil {
 		return nil
 	}

@@ -1,7 +1,8 @@
 // Package engine has no code of its own. Its subpackages decide what happens to data, and know
 // neither leases nor gRPC: the worker calls them for each attempt.
 //
-//	planner      makes a job's plan; bound decides where a query may be split, and derive writes the parts
+//	planner      makes a job's plan; script and catalog find a query's tables,
+//	             bound decides where a query may be split, and derive writes the parts
 //	source       lists files, and opens parts of them
 //	reader       decodes CSV, JSON and lines into Arrow batches
 //	format       converts between a step's input or output and the file formats
@@ -41,8 +42,10 @@
 //   - Which way is taken, and which subqueries run first? ways in planner/derive/choose.go,
 //     storeSubqueries in planner/derive/subqueries.go.
 //   - Is a query exchanged, split, or one batch? addDerived in planner/query.go.
-//   - Which files does a query name, and which table becomes the source? TableRefs in api/sqltables.go,
+//   - Which files does a query name, and which table becomes the source? resolve in planner/catalog/catalog.go,
 //     chooseSource in planner/tables.go.
+//   - Which options of read_csv are known? optionsOf in planner/catalog/readers.go.
+//   - How are macros and views put in place? expand in planner/script/expand.go.
 //   - What is in a keyed output's index, and which frames does a batch read? writeIndex in
 //     exchange/index.go, segments in exchange/keyed.go.
 //   - Where does a range of sort keys end? quantiles in exchange/keyed.go.

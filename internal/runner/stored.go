@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
@@ -105,7 +106,7 @@ func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte,
 		}
 		parts = append(parts, &pb.Plan{Fragments: files})
 	}
-	for _, table := range api.Tables(spec) {
+	for _, table := range catalog.Tables(ctx, spec) {
 		// Skip a missing table. The job fails later and reports it.
 		if files, err := source.List(ctx, table.GetSource(), source.Options{}); err == nil {
 			parts = append(parts, &pb.Plan{Fragments: files})

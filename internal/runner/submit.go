@@ -133,7 +133,7 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 	if err != nil {
 		return fmt.Errorf("find the working directory: %w", err)
 	}
-	if len(spec.GetSource().GetFiles()) > 0 || len(api.Tables(spec)) > 0 { // their paths stay as they were given
+	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(api.Queries(spec)) > 0 { // their paths stay as they were given
 		s := ensureSource(spec)
 		s.Folder = filepath.Clean(absolute(workDir, s.GetFolder()))
 	}

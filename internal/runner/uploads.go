@@ -17,6 +17,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -157,9 +159,12 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Uploa
 			u.add(uploadOf(f))
 		}
 	}
+	if !duckdb.Built && !api.HasInput(spec) && len(spec.GetTables()) == 0 {
+		return nil, invalid("this build has no SQL, so --upload can't find the files that a query names: give them as the input, or with --table NAME=FILE")
+	}
 	// A stream can't use uploaded tables, because it reloads each table when the table changes.
 	if spec.GetFollow() == nil {
-		if err := u.addTables(ctx, api.Tables(spec), listing); err != nil {
+		if err := u.addTables(ctx, catalog.Tables(ctx, spec), listing); err != nil {
 			return nil, err
 		}
 	}

@@ -169,7 +169,7 @@ func (t tree) scanLine(scan *pb.Scan) string {
 // sourceName returns the label for the job's main input. If the job names no input files, one of its
 // tables serves as the main input, and the label names that table.
 func sourceName(plan *pb.Plan) string {
-	if plan.GetTable() == nil {
+	if plan.GetTable().GetName() == "" {
 		return "the source"
 	}
 	return "table " + Plain(plan.GetTable().GetName()) + " (the source)"

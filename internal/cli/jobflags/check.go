@@ -1,14 +1,19 @@
 package jobflags
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"strconv"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -41,7 +46,20 @@ func localFaults(spec *pb.JobSpec) api.Faults {
 	for name, options := range spec.GetTableOptions() {
 		faults = append(faults, checkEncoding("table_options."+name, options)...)
 	}
-	return append(faults, checkModules("stages", spec.GetStages())...)
+	return slices.Concat(faults, checkModules("stages", spec.GetStages()), checkQueries(spec))
+}
+
+// checkQueries returns the faults of a job's queries, and of a COPY around the last one.
+func checkQueries(spec *pb.JobSpec) (faults api.Faults) {
+	job := &Job{Spec: proto.CloneOf(spec)}
+	if err := takeCopy(job); err != nil {
+		last := len(spec.GetStages()) - 1
+		faults = api.Faults{{Path: fmt.Sprintf("stages[%d].sql", last), Problem: "is wrong", Meant: err.Error()}}
+		if job.Spec.Stages[last].GetSql() == spec.Stages[last].GetSql() { // its query is unknown
+			return faults
+		}
+	}
+	return append(faults, catalog.Check(context.Background(), job.Spec)...)
 }
 
 func checkEncoding(at string, s *pb.Source) api.Faults {

@@ -1,34 +1,39 @@
 package jobflags
 
 import (
+	"context"
 	"fmt"
-	"regexp"
-	"slices"
+	"strings"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/runner"
 )
 
-// readerCall matches a call of a SQL function that reads files, such as read_csv.
-var readerCall = regexp.MustCompile(`(?i)\b(read_\w+|parquet_scan)\s*\(`)
-
-// noInputHint returns the error message for a query that has no input files. The message tells the user
-// how to name the input.
-func noInputHint(query string) string {
-	refs := api.TableRefs(query)
-	if i := slices.IndexFunc(refs, func(r api.TableRef) bool { return runner.IsResult(r.Name) }); i >= 0 {
-		return fmt.Sprintf("a query can't name the result %s: give it to millrace submit as the input and write FROM input, "+
-			"or add --table NAME=%[1]s and write FROM NAME", refs[i].Name)
+// checkQueryInputs looks for the inputs of queries that concern the client: a missing input, the
+// result of a job, and pipes. It parses the queries only if they mention one of these.
+func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
+	if catalog.Mentions(spec, api.IsInputName) && catalog.LacksInput(ctx, spec) {
+		return catalog.ErrNoInput
 	}
-	call := readerCall.FindStringSubmatch(query)
-	switch {
-	case call == nil || slices.ContainsFunc(refs, func(r api.TableRef) bool { return api.IsInputName(r.Name) }):
-		return "no input: name files, folders or patterns, or - for standard input; or let the query read only files, " +
-			"as in FROM 'data.csv', and tables, as in --table NAME=FILE"
-	case api.IsReader(call[1]):
-		return call[1] + " takes only one path or pattern here: write FROM 'data.csv', and give options as flags, " +
-			"such as --csv-header, or --table-option for one of several files"
+	isPipe := func(path string) bool { return path == runner.StdinName || strings.HasPrefix(path, "/dev/fd/") }
+	if !catalog.Mentions(spec, func(text string) bool { return runner.IsResult(text) || isPipe(text) }) {
+		return nil
 	}
-	return "a query can't call " + call[1] + ": write FROM 'data.csv' for CSV, JSON, Parquet or Arrow; " +
-		"for lines of text, name the files as the input and write SELECT line FROM input"
+	for _, t := range catalog.Tables(ctx, spec)[len(spec.GetTables()):] {
+		for _, path := range t.GetSource().GetFiles() {
+			if runner.IsResult(path) {
+				return fmt.Errorf("a query can't name the result %s: give it to millrace submit as the input and write FROM input, "+
+					"or add --table NAME=%[1]s and write FROM NAME", path)
+			}
+			if isPipe(path) { // as a named table, a pipe is copied to a file
+				if spec.Tables == nil {
+					spec.Tables = map[string]string{}
+				}
+				spec.Tables[path] = path
+			}
+		}
+	}
+	return nil
 }

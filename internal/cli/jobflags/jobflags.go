@@ -4,6 +4,7 @@
 package jobflags
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/runner/output"
 )
 
 // Job is the job that a command line describes.
@@ -27,6 +29,9 @@ type Job struct {
 	OutputFile string
 	// Overwrite allows the client to replace OutputFile.
 	Overwrite bool
+	// Format and CSV are the output's format and dialect, if a COPY statement names the output.
+	Format string
+	CSV    output.Dialect
 	// Warning describes a likely mistake in the command line, or is empty.
 	Warning string
 }
@@ -67,6 +72,9 @@ func (f *Flags) ParseInput(paths []string) (*Job, error) {
 func (f *Flags) finish(job *Job) (*Job, error) {
 	spec := job.Spec
 	f.apply(spec)
+	if err := takeCopy(job); err != nil {
+		return nil, err
+	}
 	if err := f.resolveOutput(job); err != nil {
 		return nil, err
 	}
@@ -110,9 +118,7 @@ func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 		return fmt.Errorf("nothing to do: give a query, a .sql file or a job file as the first argument, "+
 			"or one of --sql, --command, --python and --function\nSee: %s --help", f.cmd.CommandPath())
 	case !api.LacksInput(spec):
-		return nil
-	case spec.GetFollow() == nil && spec.GetStages()[0].GetSql() != "":
-		return errors.New(noInputHint(spec.GetStages()[0].GetSql()))
+		return checkQueryInputs(context.Background(), spec)
 	}
 	return errors.New("no input: name files, folders or patterns, or - for standard input")
 }

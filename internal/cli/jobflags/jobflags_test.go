@@ -130,7 +130,7 @@ func TestWrongFlags(t *testing.T) {
 	for args, want := range map[string]string{
 		"":                                  "nothing to do",
 		"a.csv":                             "nothing to do",
-		"--sql x":                           "no input",
+		"--command x":                       "no input",
 		"nowhere.yaml":                      "nowhere.yaml",
 		"--sql x --delay 5x a":              "5s, 1m30s",
 		"--sql x --delay 5 a":               "5s, 1m30s",
@@ -150,19 +150,6 @@ func TestWrongFlags(t *testing.T) {
 		_, err := parse(strings.Fields(args)...)
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", args, err, want)
-		}
-	}
-}
-
-func TestQueriesWithoutAnInputSayWhatToWrite(t *testing.T) {
-	for query, want := range map[string]string{
-		"FROM read_csv('x.csv', header=true)": "read_csv takes only one path",
-		"FROM read_text('x.txt')":             "can't call read_text",
-		"FROM 'job:k3x9a-7'":                  "--table NAME=job:k3x9a-7",
-		"FROM input":                          "no input: name files",
-	} {
-		if got := noInputHint(query); !strings.Contains(got, want) {
-			t.Errorf("%s: %s", query, got)
 		}
 	}
 }

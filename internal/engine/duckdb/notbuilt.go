@@ -44,6 +44,9 @@ type Result interface {
 // Open returns ErrNotBuilt.
 func Open() (*DB, error) { return nil, ErrNotBuilt }
 
+// Borrow returns ErrNotBuilt.
+func Borrow(func(*DB) error) error { return ErrNotBuilt }
+
 // Stream is a stream of records that a query can read.
 type Stream struct{ Rows int64 }
 

@@ -77,7 +77,10 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 		n.bytes = b.sizeOf(in)
 		return b.addRepeat(ctx, n)
 	case n.byName:
-		err = b.addQuery(ctx, &pb.Stage{Processor: &pb.Stage_Sql{Sql: renameTables(s.GetSql(), in.name)}})
+		var query string
+		if query, err = b.catalog.AsInput(ctx, s.GetSql(), in.name); err == nil {
+			err = b.addQuery(ctx, &pb.Stage{Processor: &pb.Stage_Sql{Sql: query}})
+		}
 	case s.GetSql() != "":
 		err = b.addQuery(ctx, s)
 	case s.GetCommand() != "":

@@ -44,11 +44,12 @@ type graph struct {
 	known  map[string]*node // the tables and the stages so far, by lower-case name
 	names  []string         // of all stages, in lower case
 	stream bool
+	reads  func(query string) ([]string, error) // returns the names of a query's tables
 }
 
 // newGraph resolves the names that a job's stages read. The spec has passed api.Check.
-func newGraph(spec *pb.JobSpec, tables []*pb.Table) (*graph, error) {
-	g := &graph{source: &node{name: api.SourceName}, known: map[string]*node{}, stream: spec.GetFollow() != nil}
+func newGraph(spec *pb.JobSpec, tables []*pb.Table, reads func(query string) ([]string, error)) (*graph, error) {
+	g := &graph{source: &node{name: api.SourceName}, known: map[string]*node{}, stream: spec.GetFollow() != nil, reads: reads}
 	for _, t := range tables {
 		g.known[sqlname.Fold(t.GetName())] = &node{name: t.GetName(), table: t}
 	}
@@ -131,10 +132,10 @@ func (g *graph) connect(n, previous *node) error {
 }
 
 // namedBy returns the stages and tables that a stage's query names, and whether it names its input.
-// Deriving the query reports unknown names.
 func (g *graph) namedBy(n *node) (named []*node, readsInput bool, err error) {
-	for _, ref := range api.TableRefs(n.stage.GetSql()) {
-		name := sqlname.Fold(ref.Name)
+	tables, err := g.reads(n.stage.GetSql())
+	for _, table := range tables {
+		name := sqlname.Fold(table)
 		switch known := g.known[name]; {
 		case api.IsInputName(name):
 			readsInput = true
@@ -143,12 +144,12 @@ func (g *graph) namedBy(n *node) (named []*node, readsInput bool, err error) {
 			named = append(named, known)
 		case name == "" || !slices.Contains(g.names, name):
 		case g.stream:
-			return nil, false, processor.Fatal("stage %s: in a stream, a query can't name the stage %s: FROM input reads the previous stage", n.name, ref.Name)
+			return nil, false, processor.Fatal("stage %s: in a stream, a query can't name the stage %s: FROM input reads the previous stage", n.name, table)
 		default:
-			return nil, false, processor.Fatal("stage %s: its query names the stage %s, which has not run yet: a stage can read only earlier stages", n.name, ref.Name)
+			return nil, false, processor.Fatal("stage %s: its query names the stage %s, which has not run yet: a stage can read only earlier stages", n.name, table)
 		}
 	}
-	return named, readsInput, nil
+	return named, readsInput, err
 }
 
 // checkRead checks that each stage of a list has a reader, except the last.

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function"
@@ -131,7 +132,10 @@ type planner struct {
 	pins    pins         // the files that queries reads
 	tables  []*pb.Table  // that the job reads; openSQL finds their columns
 
-	described map[*pb.Table]*planner // the planners that have found the columns of tables
+	described   map[*pb.Table]*planner // the planners that have found the columns of tables
+	catalog     *catalog.Catalog       // nil if this planner describes a table
+	knowsTables bool                   // queries has their columns
+	unparsed    error                  // the first error of tablesIn
 
 	graph *graph // of the job's stages; nil if this planner describes a table
 
@@ -158,8 +162,8 @@ func (p *planner) close() {
 	}
 }
 
-// openSQL opens p.queries on first use, and gives it the job's tables.
-func (p *planner) openSQL(ctx context.Context) error {
+// startSQL opens p.queries on first use.
+func (p *planner) startSQL(ctx context.Context) error {
 	if p.queries != nil {
 		return nil
 	}
@@ -172,6 +176,15 @@ func (p *planner) openSQL(ctx context.Context) error {
 		return errors.Join(processor.Fatal("time_zone: %v", err), opened.Close())
 	}
 	p.queries = opened
+	return nil
+}
+
+// openSQL opens p.queries, and gives it the job's tables, once.
+func (p *planner) openSQL(ctx context.Context) error {
+	if err := p.startSQL(ctx); err != nil || p.knowsTables {
+		return err
+	}
+	p.knowsTables = true
 	for _, t := range p.tables {
 		if err := p.describeTable(ctx, t); err != nil {
 			return ofTable(t, err)
@@ -183,10 +196,13 @@ func (p *planner) openSQL(ctx context.Context) error {
 	return nil
 }
 
-// failure converts a source's problem to a failure.
+// failure converts a source's problem or a query's refusal to a failure.
 func failure(err error) error {
 	if known, ok := errors.AsType[*processor.Failure](err); ok {
 		return known
+	}
+	if refused, ok := errors.AsType[*derive.Refusal](err); ok {
+		return processor.Fatal("%s", refused.Message)
 	}
 	switch problem, ok := errors.AsType[*source.Problem](err); {
 	case !ok:
@@ -216,11 +232,12 @@ func (p *planner) make(ctx context.Context) (err error) {
 	if err := p.findTables(ctx); err != nil {
 		return err
 	}
-	if p.graph, err = newGraph(p.spec, p.tables); err != nil {
+	if p.graph, err = newGraph(p.spec, p.tables, func(query string) ([]string, error) { return p.catalog.Reads(ctx, query) }); err != nil {
 		return err
 	}
 	if p.spec.GetFollow() != nil {
-		return p.follow(ctx)
+		err := p.follow(ctx)
+		return cmp.Or(err, p.unparsed)
 	}
 	if p.folder != nil {
 		if err := p.folder.Check(); err != nil {
@@ -235,7 +252,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = b.sink(ctx)
 	}
 	if err == nil {
-		err = cmp.Or(checkRounds(b.stages), b.placeScans(ctx))
+		err = cmp.Or(p.unparsed, checkRounds(b.stages), b.placeScans(ctx))
 	}
 	if err == nil && p.folder != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
 		p.plan.SinkMarker, err = p.folder.Mark()

@@ -256,6 +256,7 @@ func (p *planner) inputTable(columns []*pb.Column) derive.Table {
 // sourceTable is inputTable for a query that reads the source's files.
 func (p *planner) sourceTable(columns []*pb.Column) derive.Table {
 	table := p.inputTable(columns)
+	table.Absent = p.readsNothing()
 	table.Virtual, table.PerFile = p.virtual(), append(format.NamesOf(p.folders), "filename")
 	return table
 }
@@ -302,7 +303,11 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 
 // addSQL adds a query with the tables that it names.
 func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
-	for _, t := range api.TablesIn(api.TableRefs(strings.Join(append([]string{step.GetQuery()}, step.GetBefore()...), "\n;")), b.tables) {
+	queries := []string{step.GetQuery()}
+	for _, statement := range step.GetBefore() {
+		queries = append(queries, derive.QueryIn(statement))
+	}
+	for _, t := range b.tablesIn(queries...) {
 		step.Tables = append(step.Tables, t)
 		if t.GetOfStages() {
 			b.broadcast(t.GetName())

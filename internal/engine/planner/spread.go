@@ -45,7 +45,7 @@ func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
 		Columns: d.BatchColumns, Bytes: b.sizeOf(b.input),
 		Columnar: b.flow.format == pb.Format_FORMAT_PARQUET, Earlier: !b.flow.source,
 	}}
-	for _, t := range api.TablesIn(api.TableRefs(d.Whole), b.tables) {
+	for _, t := range b.tablesIn(d.Whole) {
 		fragments := t.GetFiles().GetFragments()
 		list = append(list, &derive.Relation{
 			Name: t.GetName(), Columns: t.GetColumns(), Bytes: estimate(fragments) + b.stored[sqlname.Fold(t.GetName())].bytes,

@@ -11,75 +11,69 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // tableSampleBytes is the size of a table's sample. It covers most tables, because a table that is
 // read whole can't skip bad records.
 const tableSampleBytes = 16 << 20
 
-// findTables lists the files of the tables that the job reads. In p.spec, it replaces the paths in
-// queries with the names of their tables. A job without an input gets a table as its source.
-func (p *planner) findTables(ctx context.Context) error {
-	all := api.Tables(p.spec)
+// findTables lists the files of the tables that the job reads. It replaces p.spec with one whose queries read
+// tables by name. A job without an input gets a table as its source.
+func (p *planner) findTables(ctx context.Context) (err error) {
+	if len(api.Queries(p.spec)) > 0 {
+		if err := p.startSQL(ctx); err != nil {
+			return err
+		}
+	}
+	if p.catalog, err = catalog.Read(ctx, p.queries, p.spec); err != nil {
+		return err
+	}
+	p.spec = p.catalog.Spec
+	all := p.catalog.Tables
 	for _, t := range all {
 		if api.IsInputName(t.GetName()) {
 			return processor.Fatal("a table can't be called %s, which is the job's input: give it another name", t.GetName())
 		}
 	}
-	if len(all) == 0 {
-		return nil
-	}
 	p.named = all[:len(p.spec.GetTables())]
-	if !api.HasInput(p.spec) && len(all) > 1 {
-		p.defaults = p.spec.GetSource()
-	}
-	p.spec = proto.CloneOf(p.spec)
 	if !api.HasInput(p.spec) {
-		if err := p.chooseSource(ctx, all); err != nil {
+		if len(all) > 1 {
+			p.defaults = p.spec.GetSource()
+		}
+		if err := p.chooseSource(ctx); err != nil {
 			return err
 		}
 	}
-	var refs []api.TableRef
+	var names []string
 	for _, query := range api.Queries(p.spec) {
-		*query = renameTables(*query, "")
-		refs = append(refs, api.TableRefs(*query)...)
+		read, err := p.catalog.Reads(ctx, *query)
+		if err != nil {
+			return err
+		}
+		names = append(names, read...)
 	}
 	for _, s := range api.Stages(p.spec) {
-		refs = append(refs, api.TableRef{Name: s.GetReads()})
+		names = append(names, s.GetReads())
 	}
-	p.tables = api.TablesIn(refs, all)
+	p.tables = catalog.Named(all, names...)
 	return p.listTables(ctx, p.tables)
 }
 
-// renameTables returns a query that reads tables in place of files, and input in place of one table.
-// Each reference keeps its alias.
-func renameTables(query, asInput string) string {
-	var renamed strings.Builder
-	done := 0
-	for _, ref := range api.TableRefs(query) {
-		name := duckdb.QuoteName(ref.Name)
-		if asInput != "" && sqlname.Equal(ref.Name, asInput) {
-			name = "input"
-		} else if ref.Path == "" {
-			continue
-		}
-		if ref.Alias != "" {
-			name += " AS " + duckdb.QuoteName(ref.Alias)
-		}
-		if !strings.HasSuffix(query[:ref.From], " ") { // a quote needs no space around it
-			name = " " + name
-		}
-		if ref.To < len(query) && query[ref.To] > ' ' {
-			name += " "
-		}
-		renamed.WriteString(query[done:ref.From] + name)
-		done = ref.To
+// tablesIn returns the job's tables that some queries read.
+func (p *planner) tablesIn(queries ...string) []*pb.Table {
+	if len(p.tables) == 0 || len(api.Queries(p.spec)) == 0 {
+		return nil
 	}
-	return renamed.String() + query[done:]
+	var names []string
+	for _, query := range queries {
+		read, err := p.catalog.Reads(context.Background(), query) // DuckDB's parser can't be interrupted
+		p.unparsed = cmp.Or(p.unparsed, err)
+		names = append(names, read...)
+	}
+	return catalog.Named(p.tables, names...)
 }
 
 // listTables gives tables their fragments, unless they have them.
@@ -100,10 +94,23 @@ func (p *planner) listTables(ctx context.Context, tables []*pb.Table) error {
 	return nil
 }
 
+// noTable returns the source of a job whose first query reads nothing. It has no records.
+func noTable() *pb.Table { return &pb.Table{Source: &pb.Source{Range: &pb.IntegerRange{}}} }
+
+// readsNothing reports whether the job's source is noTable.
+func (p *planner) readsNothing() bool { return p.plan.GetTable().GetSource().GetRange() != nil }
+
 // chooseSource makes the largest table of the first stage the job's source.
-func (p *planner) chooseSource(ctx context.Context, all []*pb.Table) (err error) {
-	read := api.FirstTables(p.spec, all)
-	if err := p.listTables(ctx, read); err != nil || len(read) == 0 {
+func (p *planner) chooseSource(ctx context.Context) error {
+	read, err := p.catalog.FirstTables(ctx)
+	if err != nil {
+		return processor.Fatal("%v", err)
+	}
+	if len(read) == 0 {
+		p.plan.Table, p.plan.Encoding, p.spec.Source = noTable(), "", noTable().GetSource()
+		return nil
+	}
+	if err := p.listTables(ctx, read); err != nil {
 		return err
 	}
 	t := slices.MaxFunc(read, func(a, b *pb.Table) int {
@@ -111,7 +118,11 @@ func (p *planner) chooseSource(ctx context.Context, all []*pb.Table) (err error)
 	})
 	first := p.spec.GetStages()[0]
 	if first.Reads = ""; first.GetSql() != "" {
-		first.Processor = &pb.Stage_Sql{Sql: renameTables(first.GetSql(), t.GetName())}
+		query, err := p.catalog.AsInput(ctx, first.GetSql(), t.GetName())
+		if err != nil {
+			return err
+		}
+		first.Processor = &pb.Stage_Sql{Sql: query}
 	}
 	p.source.Uploads = p.deps.Uploads.Table(t)
 	p.plan.Table = &pb.Table{Name: t.GetName(), Source: t.GetSource()}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"sync"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -12,6 +13,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -27,12 +29,38 @@ func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
 		planned.Plan = proto.CloneOf(job.GetPlan())
 		planned.Plan.Stages = nil
 	}
+	tables := sync.OnceValues(func() ([]*pb.Table, error) { return tablesOf(ctx, job.GetSpec(), deps) })
 	return api.Walk(planned.ProtoReflect(), func(_ protoreflect.FieldDescriptor, value any) error {
-		if m, ok := value.(protoreflect.Message); ok {
-			return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
+		m, ok := value.(protoreflect.Message)
+		if !ok {
+			return nil
 		}
-		return nil
+		t, isTable := m.Interface().(*pb.Table)
+		switch {
+		case !isTable:
+			return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
+		case !duckdb.Built && job.GetStage().GetInput() != pb.StageInput_STAGE_INPUT_SOURCE:
+			return nil // only a query could read the table
+		}
+		return verifyTable(t, tables, deps)
 	})
+}
+
+// tablesOf returns the tables of a job's spec. A worker without SQL knows only the named ones.
+func tablesOf(ctx context.Context, spec *pb.JobSpec, deps Deps) ([]*pb.Table, error) {
+	if !duckdb.Built || len(api.Queries(spec)) == 0 {
+		return catalog.Tables(ctx, spec), nil
+	}
+	engine, err := deps.Queries()
+	if err != nil {
+		return nil, err
+	}
+	defer engine.Close()
+	c, err := catalog.Read(ctx, engine, spec)
+	if err != nil {
+		return nil, failure(err)
+	}
+	return c.Tables, nil
 }
 
 // verifyPart checks one message of a plan, without the messages in it.
@@ -60,8 +88,6 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 		if !derive.IsTypeName(p.GetType()) {
 			return Forged("%.200q is not a column type", p.GetType())
 		}
-	case *pb.Table:
-		return verifyTable(p, spec, deps)
 	case *pb.SqlStep:
 		return verifyQuery(ctx, p, deps)
 	}
@@ -114,13 +140,20 @@ func asksFor(s *pb.Stage, step proto.Message) bool {
 	return false
 }
 
-func verifyTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
-	switch {
-	case t.GetSource() == nil && t.GetFiles() == nil && t.GetOfStages(): // it has only outputs of the job itself
+// verifyTable checks that a table is one of the job's, and has only its own files.
+func verifyTable(t *pb.Table, tables func() ([]*pb.Table, error), deps Deps) error {
+	onlyOutputs := t.GetSource() == nil && t.GetFiles() == nil && t.GetOfStages()
+	if onlyOutputs || proto.Equal(t, noTable()) {
 		return nil
-	case !slices.ContainsFunc(api.Tables(spec), func(given *pb.Table) bool {
-		return given.GetName() == t.GetName() && proto.Equal(given.GetSource(), t.GetSource())
-	}):
+	}
+	given, err := tables()
+	switch {
+	case err != nil:
+		return err
+	case !slices.ContainsFunc(given, func(g *pb.Table) bool { return g.GetName() == t.GetName() && proto.Equal(g.GetSource(), t.GetSource()) }):
+		if !duckdb.Built {
+			return processor.Unable("the job needs SQL to find the table %q, but %v", t.GetName(), duckdb.ErrNotBuilt)
+		}
 		return Forged("it reads a table %q", t.GetName())
 	case deps.Uploads.Table(t) != nil: // paths are looked up among the uploads, and never opened
 		return nil

@@ -108,10 +108,10 @@ func SetJobFormat(spec *pb.JobSpec, format pb.Format) {
 // formatToProduce returns the format in which the job must deliver its result. That format is Arrow if
 // the client has to encode the records itself.
 func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
-	// The client writes the CSV if the columns aren't known in advance, or if the delimiter isn't a
-	// comma. Workers can't handle these two cases.
+	// The client writes the CSV if the columns aren't known in advance, or if the dialect isn't the
+	// default. Workers can't handle these two cases.
 	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || programWrites(last, pb.Format_FORMAT_JSON)
-	clientCSV := w.Format == CSV && (unknownColumns || w.file.delimiter() != 0)
+	clientCSV := w.Format == CSV && (unknownColumns || w.file.delimiter() != 0 || w.CSV != Dialect{})
 	if w.Format == Table || w.Format == Parquet || clientCSV {
 		return pb.Format_FORMAT_ARROW
 	}

@@ -29,6 +29,8 @@ type Writer struct {
 	// Format is the output format, one of the values that Formats returns. If it is empty, the writer
 	// chooses a format.
 	Format string
+	// CSV is the dialect in which records are written as CSV.
+	CSV Dialect
 
 	to       io.Writer
 	terminal *Terminal          // nil unless the output goes to a terminal
@@ -37,6 +39,13 @@ type Writer struct {
 	filter   bool               // Write replaces control characters with question marks
 	before   func()             // called once, before the next write; may be nil
 	err      error
+}
+
+// Dialect says how CSV is written.
+type Dialect struct {
+	// Delimiter is 0 for the one that the file's name implies.
+	Delimiter byte
+	NoHeader  bool
 }
 
 // New returns a Writer that writes to an io.Writer, such as standard output. Pass a nil terminal if the

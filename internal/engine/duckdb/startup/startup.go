@@ -23,7 +23,7 @@ var settings = map[string]string{
 	"enable_external_file_cache":   "false",
 }
 
-// ahead holds a function that waits for the first database, until Open takes it.
+// ahead holds a function that waits for an unused database, until Open takes it.
 var ahead = make(chan func() (bindings.Database, error), 1)
 
 // OpenAhead opens the database for the next Open in the background. Call it once at most.
@@ -40,6 +40,15 @@ func Open() (bindings.Database, error) {
 		return opened()
 	default:
 		return open()
+	}
+}
+
+// Return keeps an unchanged database for the next Open, or closes it if one is waiting.
+func Return(db bindings.Database) {
+	select {
+	case ahead <- func() (bindings.Database, error) { return db, nil }:
+	default:
+		bindings.Close(&db)
 	}
 }
 

@@ -63,13 +63,19 @@ func checkNodes(queries []any, defined map[string]int) error {
 }
 
 func checkNode(n node, defined map[string]int) error {
+	if isTable(n) {
+		return checkTable(n, defined)
+	}
+	return CheckCall(n)
+}
+
+// CheckCall returns a *Refusal for an object of a parse tree that calls what no query may call.
+func CheckCall(n map[string]any) error {
 	function := functionName(n)
 	switch {
-	case isTable(n):
-		return checkTable(n, defined)
 	case kind(n) == "TABLE_FUNCTION":
 		if name := functionName(child(n, "function")); !slices.Contains(tableFunctions, name) {
-			return at(n, "the table function %s is not allowed: write a file, folder or pattern in quotes, as in FROM 'logs/*.csv', and give format options as flags", name)
+			return at(n, "the table function %s is not supported: %s", name, insteadOf(name))
 		}
 	case kind(n) == "SHOW_REF" && n["query"] == nil:
 		return at(n, "tables can't be listed: use DESCRIBE input to see the input's columns")
@@ -91,8 +97,35 @@ func checkTable(n node, defined map[string]int) error {
 	if isData(n) || defined[fold(text(n, "table_name"))] > 0 {
 		return nil
 	}
-	name := text(n, "table_name")
-	return at(n, "there is no table %s: write FROM input to read the job's input, or add the table with --table %s=FILE", quote(name), name)
+	return at(n, "%v", NoTable(text(n, "table_name")))
+}
+
+// NoTable returns the refusal for a table that the job doesn't have.
+func NoTable(name string) error {
+	return refuse("there is no table %s: write FROM input to read the job's input, put a path in single quotes, or add the table with --table %s=FILE", quote(name), name)
+}
+
+// alternatives say what to do in place of the table functions whose names begin with one of some prefixes.
+var alternatives = []struct{ prefixes, advice string }{
+	{"delta_ iceberg_ ducklake_", "export the table's current version as plain Parquet files, and write FROM 'folder'"},
+	{"postgres_ mysql_ sqlite_ odbc_ read_duckdb", "export the table as CSV or Parquet; a pipe works too, as in --table t=<(psql --csv -c 'TABLE t')"},
+	{"parquet_ sniff_csv", "millrace describe FILE shows a file's format, columns and types"},
+	{"read_xlsx read_avro st_read", "save the data as CSV or Parquet, and write FROM 'data.csv'"},
+	{"read_text read_blob read_json_objects read_ndjson_objects", "name the files as the input, add --format lines, and write SELECT filename, line FROM input"},
+	{"glob", "write the pattern in quotes, as in SELECT DISTINCT filename FROM 'logs/*.csv'"},
+	{"histogram", "use the aggregate, as in SELECT histogram(x) FROM t, or histogram(x, equi_width_bins(0, 100, 10, true))"},
+	{"query", "write the query or the table's name itself"},
+	{"duckdb_ pragma_", "a job has no database, and DESCRIBE shows a table's columns"},
+}
+
+// insteadOf returns the advice for a table function that a query may not call.
+func insteadOf(function string) string {
+	for _, a := range alternatives {
+		if slices.ContainsFunc(strings.Fields(a.prefixes), func(prefix string) bool { return strings.HasPrefix(function, prefix) }) {
+			return a.advice
+		}
+	}
+	return "a query can read files, as in FROM 'logs/*.csv', and call read_csv, read_json, read_parquet, " + strings.Join(tableFunctions, ", ")
 }
 
 // at returns a refusal with the position of n.

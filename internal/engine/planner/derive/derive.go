@@ -15,7 +15,6 @@ package derive
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 	"unicode/utf8"
@@ -56,6 +55,8 @@ type Table struct {
 	PerFile []string
 	// Others are the names of the job's other tables. The Querier has their columns.
 	Others []string
+	// Absent means that the job has no input, so that the query must read none.
+	Absent bool
 	// Endless means that the input is a stream, so that Derivation.Groups is needed.
 	Endless bool
 	// NoPartials means that the caller doesn't expect to run partials. A query with groups is then a
@@ -175,13 +176,7 @@ type deriver struct {
 func Derive(ctx context.Context, q Querier, query string, in Table) (*Derivation, error) {
 	d := &deriver{q: q, in: in}
 	out, err := d.derive(ctx, query)
-	if r, ok := errors.AsType[*Refusal](err); ok {
-		if r.Position >= 0 && r.Position <= len(query) {
-			r.show(query)
-		}
-		return nil, r
-	}
-	return out, err
+	return out, Locate(err, query)
 }
 
 func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error) {
@@ -193,7 +188,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	switch {
 	case err != nil:
 		return nil, err
-	case inputs == 0 && batches == 0:
+	case inputs == 0 && batches == 0 && !d.in.Absent:
 		return nil, refuse("the query reads no data: write FROM input (all of it) or FROM batch (each micro-batch)")
 	case inputs > 0 && batches > 0:
 		return nil, refuse("the query reads both input and batch: write FROM input (all of it) or FROM batch (each micro-batch)")
@@ -231,6 +226,9 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	}
 	if err != nil {
 		return nil, err
+	}
+	if d.in.Absent {
+		out.Kind, out.Reason = One, "one batch: the query reads no table"
 	}
 	out.BatchColumns, out.FileCondition, out.Traits, out.ordered = d.columns, condition, traits, ordered
 	out.PerBatch, out.PerMicroBatch = volatile, batches > 0

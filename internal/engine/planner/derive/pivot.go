@@ -16,7 +16,7 @@ const asEnum = " AS ENUM ("
 // creates types for the values. Types are the beginnings of those CREATE statements.
 func (d *deriver) read(ctx context.Context, query string) (queries []any, types []string, err error) {
 	queries, err = parse(ctx, d.q, query)
-	if errors.Is(err, errNoTree) {
+	if errors.Is(err, ErrNoTree) {
 		return d.readPivot(ctx, query)
 	}
 	if len(queries) > 1 {
@@ -40,7 +40,7 @@ func (d *deriver) readPivot(ctx context.Context, query string) (queries []any, t
 		if kind, known := duckdb.KindOf(failed); known && kind != duckdb.KindQuery || !known && failed != nil {
 			return nil, nil, failed
 		}
-		return nil, nil, errNoTree
+		return nil, nil, ErrNoTree
 	}
 	for i, s := range statements {
 		if head, values, made := strings.Cut(s, asEnum); made && strings.HasPrefix(s, "CREATE ") {

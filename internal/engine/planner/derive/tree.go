@@ -19,8 +19,8 @@ import (
 // json.Number, since some need all 64 bits.
 type node = map[string]any
 
-// errNoTree is the refusal for a statement that DuckDB can't serialize.
-var errNoTree = refuse("only a SELECT statement can be run: to write its result to files, use --output")
+// ErrNoTree is the refusal for a statement that DuckDB can't serialize.
+var ErrNoTree = refuse("only a SELECT statement can be run: to write its result to files, use COPY (…) TO or --output")
 
 // parse returns the query nodes of one or several SELECT statements. It refuses other statements.
 func parse(ctx context.Context, q Querier, query string) ([]any, error) {
@@ -42,17 +42,25 @@ func parse(ctx context.Context, q Querier, query string) ([]any, error) {
 	}
 	switch {
 	case text(document, "error_type") == "not implemented": // PIVOT, and statements other than SELECT
-		return nil, errNoTree
+		return nil, ErrNoTree
 	case document["error"] == true:
-		return nil, &Refusal{Message: "Parser Error: " + text(document, "error_message"), Position: number(document["position"])}
+		return nil, &Refusal{Message: "Parser Error: " + text(document, "error_message"), Position: byteOffset(query, number(document["position"]))}
 	case len(list(document, "statements")) == 0:
-		return nil, refuse("the query is empty: write a SELECT over input or batch")
+		return nil, refuse("the query is empty: write a SELECT")
 	}
 	var queries []any
 	for _, statement := range nodes(document, "statements") {
 		queries = append(queries, rewrite(statement["node"], keepDouble))
 	}
 	return queries, nil
+}
+
+// byteOffset converts the position of a syntax error, which counts characters.
+func byteOffset(query string, position int) int {
+	if characters := []rune(query); position > 0 && position <= len(characters) {
+		return len(string(characters[:position]))
+	}
+	return position
 }
 
 // parseOne parses a SELECT that this package has written.

@@ -20,8 +20,8 @@ func Verify(ctx context.Context, q Querier, step *pb.SqlStep) error {
 	}
 	queries := []string{step.GetQuery()}
 	for _, statement := range step.GetBefore() {
-		if match := enumStatement.FindStringSubmatch(statement); match != nil {
-			queries = append(queries, match[1])
+		if query := QueryIn(statement); query != "" {
+			queries = append(queries, query)
 		} else if statement != inputView {
 			return refuse("the statement %.200q is not allowed", statement)
 		}

@@ -1,0 +1,158 @@
+package jobflags
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/runner/output"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// takeCopy turns a COPY (…) TO in the last stage into the job's output, and leaves its query there.
+func takeCopy(job *Job) error {
+	stages := job.Spec.GetStages()
+	if len(stages) == 0 {
+		return nil
+	}
+	last := stages[len(stages)-1]
+	query, c, err := script.CutCopy(last.GetSql())
+	if c == nil {
+		return err
+	}
+	if job.Spec.GetSink() != nil {
+		return errors.New("COPY and the output options both say how to write the result: remove --output and its flags (sink in a job file), or remove COPY")
+	}
+	last.Processor = &pb.Stage_Sql{Sql: query}
+	to := &copyTarget{path: c.Path, format: source.FormatCalled(c.Path)}
+	for _, option := range c.Options {
+		if err := to.set(option); err != nil {
+			return fmt.Errorf("COPY: the option %s %w", strings.ToUpper(option.Name), err)
+		}
+	}
+	if err := to.apply(job); err != nil {
+		return fmt.Errorf("COPY: %w", err)
+	}
+	return nil
+}
+
+// copyTarget is the destination of a COPY, with its options.
+type copyTarget struct {
+	path        string
+	format      pb.Format
+	csv         output.Dialect
+	compression string // in lower case; empty for the default
+	groupRows   uint64
+	partitionBy []string
+	perThread   bool
+	overwrite   *bool
+}
+
+var copyOptions = strings.Fields("format header delimiter compression row_group_size partition_by per_thread_output overwrite")
+
+// fixedCopyOptions have only one supported value.
+var fixedCopyOptions = map[string]string{"quote": `"`, "escape": `"`, "null": "", "nullstr": "", "array": "false", "write_partition_columns": "false"}
+
+// set applies an option. Its error continues "the option NAME".
+func (c *copyTarget) set(v script.Value) (err error) {
+	var yes bool
+	switch v.Name {
+	case "format":
+		n, known := api.ParseEnum(c.format.Descriptor(), sqlname.Fold(v.Text))
+		if c.format = pb.Format(n); !known || c.format <= pb.Format_FORMAT_LINES {
+			return fmt.Errorf("is %q: write csv, json, parquet or arrow", v.Text)
+		}
+	case "header":
+		yes, err = v.Bool()
+		c.csv.NoHeader = !yes
+	case "delimiter", "delim", "sep", "separator":
+		text := strings.Replace(v.Text, `\t`, "\t", 1)
+		if len(text) != 1 || !strings.Contains(delimiters, text) {
+			return fmt.Errorf("is %q: write one of the characters %q", v.Text, delimiters)
+		}
+		c.csv.Delimiter = text[0]
+	case "compression", "codec":
+		c.compression = strings.NewReplacer("uncompressed", "none", "auto", "").Replace(sqlname.Fold(v.Text))
+	case "row_group_size":
+		if c.groupRows, err = strconv.ParseUint(strings.ReplaceAll(v.Text, "_", ""), 10, 31); err != nil || c.groupRows == 0 {
+			return fmt.Errorf("is %q: write a number of rows", v.Text)
+		}
+	case "partition_by":
+		c.partitionBy = v.Texts()
+	case "per_thread_output":
+		c.perThread, err = v.Bool()
+	case "overwrite":
+		yes, err = v.Bool()
+		c.overwrite = &yes
+	case "overwrite_or_ignore", "append":
+		return errors.New("is not supported, because a folder holds one result: write OVERWRITE to replace all of its files, or choose a new folder")
+	default:
+		if only, fixed := fixedCopyOptions[v.Name]; !fixed {
+			return errors.New("is not supported: " + api.DidYouMean(v.Name, copyOptions, "the options are "+strings.Join(copyOptions, ", ")))
+		} else if !sqlname.Equal(v.Text, only) {
+			return fmt.Errorf("is supported only with its default, %q: leave it out", only)
+		}
+	}
+	return err
+}
+
+// delimiters are in no number and no time, which the CSV writer never quotes.
+const delimiters = ",;|\t#~^*!$%&=@/\x01\x1f"
+
+// apply sets a job's output. As in DuckDB, the default format is CSV, and a single file is replaced.
+func (c *copyTarget) apply(job *Job) error {
+	sink := &pb.Sink{Format: max(c.format, pb.Format_FORMAT_CSV)}
+	if c.csv.Delimiter != 0 && sink.Format != pb.Format_FORMAT_CSV {
+		return errors.New("DELIMITER is for CSV, and the format is " + api.ShortName(sink.Format))
+	}
+	if err := c.compress(sink); err != nil {
+		return err
+	}
+	job.Spec.Sink, job.Format = sink, api.ShortName(sink.Format)
+	if sink.Format == pb.Format_FORMAT_CSV {
+		job.CSV = c.csv
+	}
+	switch {
+	case c.isFolder() && (job.CSV.NoHeader || cmp.Or(job.CSV.Delimiter, ',') != ','):
+		return errors.New("the CSV files in a folder always have a header and commas: remove HEADER and DELIMITER, or write one file")
+	case c.isFolder():
+		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Overwrite: c.overwrite != nil && *c.overwrite}
+	case job.Spec.GetFollow() != nil:
+		return errors.New("a stream never ends, so it can't finish one file: write to a folder, as in TO 'out/'")
+	case c.path != "/dev/stdout":
+		job.OutputFile, job.Overwrite = c.path, c.overwrite == nil || *c.overwrite
+	}
+	return nil
+}
+
+func (c *copyTarget) isFolder() bool {
+	return c.perThread || len(c.partitionBy) > 0 || strings.HasSuffix(c.path, "/") || strings.Contains(c.path, "://")
+}
+
+// compress gives a Parquet sink its options. The name of any other file decides its compression.
+func (c *copyTarget) compress(sink *pb.Sink) error {
+	if sink.GetFormat() == pb.Format_FORMAT_PARQUET {
+		codecs := pb.ParquetCodec(0).Descriptor()
+		n, known := api.ParseEnum(codecs, c.compression)
+		if !known && c.compression != "" {
+			return fmt.Errorf("COMPRESSION is %q: write one of %s", c.compression, strings.Join(api.ShortNames(codecs), ", "))
+		}
+		sink.Parquet = &pb.ParquetOptions{Compression: pb.ParquetCodec(n), RowGroupSize: uint32(c.groupRows)}
+		return nil
+	}
+	named, _ := api.CompressionOf(c.path)
+	switch {
+	case c.groupRows > 0:
+		return errors.New("ROW_GROUP_SIZE is for Parquet, and the format is " + api.ShortName(sink.GetFormat()))
+	case !slices.Contains([]string{"", cmp.Or(api.ShortName(named), "none")}, c.compression):
+		return fmt.Errorf("COMPRESSION is %s, but only a single file's name sets the compression of text: end it with .gz for gzip, or with .zst for zstd", c.compression)
+	}
+	return nil
+}

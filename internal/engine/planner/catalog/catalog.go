@@ -1,0 +1,251 @@
+// Package catalog decides which tables a job has: the named ones, and the files that its queries name,
+// with the options of calls such as read_csv. It lets DuckDB parse the queries, and opens no file.
+//
+// The planner's answer is the one that counts. Other workers ask again to verify a plan, and a client
+// asks if it must know the files. The coordinator never does.
+package catalog
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// ErrNoInput is the error for a job without an input whose first stage reads the input.
+var ErrNoInput = errors.New("no input: name files, folders or patterns, or - for standard input; " +
+	"or let the query read only files, as in FROM 'data.csv', and tables, as in --table NAME=FILE")
+
+// Catalog is the tables of a job, for one goroutine.
+type Catalog struct {
+	// Spec is a copy of the job's. Each query is one SELECT that reads tables by name, and
+	// table_options include the options in the queries.
+	Spec *pb.JobSpec
+	// Tables are the named tables, and then the files that the queries name. Each has only its name
+	// and its source.
+	Tables []*pb.Table
+
+	db     derive.Querier
+	files  []namedFiles
+	parsed map[string]*script.Query // by text
+}
+
+// namedFiles is a table that a query names by its paths.
+type namedFiles struct {
+	name string
+	// source has only what the query says.
+	source *pb.Source
+}
+
+// Read finds the tables of a job that has passed api.Check. DB may be nil if the job has no query.
+// A query that is wrong gives a *derive.Refusal.
+func Read(ctx context.Context, db derive.Querier, spec *pb.JobSpec) (*Catalog, error) {
+	c := newCatalog(db, spec)
+	for _, q := range queriesOf(c.Spec.GetStages(), "stages", "") {
+		err := c.resolve(ctx, q.sql)
+		if refused, ok := errors.AsType[*derive.Refusal](err); ok && len(api.Stages(spec)) > 1 {
+			return nil, refuse("stage %s: %s", q.stage, refused.Message)
+		} else if err != nil {
+			return nil, err
+		}
+	}
+	if faults := c.unknownOptions(); len(faults) > 0 {
+		return nil, refuse("%v", faults)
+	}
+	return c, nil
+}
+
+func newCatalog(db derive.Querier, spec *pb.JobSpec) *Catalog {
+	c := &Catalog{Spec: proto.CloneOf(spec), db: db, parsed: map[string]*script.Query{}}
+	for _, name := range slices.Sorted(maps.Keys(spec.GetTables())) {
+		c.add(name, &pb.Source{Files: []string{spec.GetTables()[name]}})
+	}
+	return c
+}
+
+func refuse(format string, args ...any) error {
+	return &derive.Refusal{Message: fmt.Sprintf(format, args...), Position: -1}
+}
+
+// query is a field of a job that holds SQL.
+type query struct {
+	sql *string
+	// path is the field's in a job file, and stage is the stage's name or number.
+	path, stage string
+}
+
+// queriesOf returns the queries of a list of stages. Prefix begins the numbers of stages without a name.
+func queriesOf(stages []*pb.Stage, list, prefix string) (all []query) {
+	for i, s := range stages {
+		path, name := fmt.Sprintf("%s[%d]", list, i), cmp.Or(s.GetName(), prefix+strconv.Itoa(i+1))
+		if p, ok := s.GetProcessor().(*pb.Stage_Sql); ok {
+			all = append(all, query{&p.Sql, path + ".sql", name})
+		}
+		all = append(all, queriesOf(s.GetRepeat().GetStages(), path+".repeat.stages", name+".")...)
+		if r := s.GetRepeat(); r.GetUntil() != "" {
+			all = append(all, query{&r.Until, path + ".repeat.until", name + ".until"})
+		}
+	}
+	return all
+}
+
+// parse reads a script, once.
+func (c *Catalog) parse(ctx context.Context, sql string) (q *script.Query, err error) {
+	if q = c.parsed[sql]; q == nil {
+		q, err = script.Read(ctx, c.db, sql)
+		c.parsed[sql] = q
+	}
+	return q, err
+}
+
+// resolve adds the files that a script names to the tables, and replaces the script with its query over them.
+func (c *Catalog) resolve(ctx context.Context, sql *string) error {
+	q, err := c.parse(ctx, *sql)
+	if err != nil {
+		return err
+	}
+	tables := map[*script.Ref]string{}
+	for _, r := range q.Refs {
+		if !r.Call && c.knows(r.Name) {
+			continue
+		}
+		read, err := readerOf(q, r)
+		if err != nil {
+			return err
+		}
+		name := c.nameFiles(read)
+		if len(c.Tables) > api.MaxTables {
+			return refuse("the job reads more than %d tables and files: name many files with one pattern, such as 'logs/*.csv', or with one list", api.MaxTables)
+		}
+		tables[r] = read.selectFrom(duckdb.QuoteName(name))
+	}
+	*sql, err = q.Rewrite(ctx, c.db, func(r *script.Ref) string { return tables[r] })
+	return err
+}
+
+// knows reports whether a name means the input, a named table or a stage.
+func (c *Catalog) knows(name string) bool {
+	return api.IsInputName(name) || api.HasTable(c.Spec, name) ||
+		slices.ContainsFunc(api.Stages(c.Spec), func(s *pb.Stage) bool { return s.GetName() != "" && sqlname.Equal(s.GetName(), name) })
+}
+
+// nameFiles returns the name of the table that a reader reads, and adds the table if it is new.
+func (c *Catalog) nameFiles(r *reader) string {
+	for i, path := range r.source.GetFiles() { // as in read_csv('/dev/stdin'), after the client has copied the pipe
+		r.source.Files[i] = cmp.Or(c.Spec.GetTables()[path], path)
+	}
+	for _, f := range c.files {
+		if proto.Equal(f.source, r.source) {
+			return f.name
+		}
+	}
+	name := r.name
+	for n := 2; c.knows(name) || len(Named(c.Tables, name)) > 0; n++ {
+		name = fmt.Sprintf("%s #%d", r.name, n)
+	}
+	c.files = append(c.files, namedFiles{name, r.source})
+	c.add(name, r.source)
+	return name
+}
+
+// add adds a table. Its options are the job's if that has no input, then the given ones, and then its table_options.
+func (c *Catalog) add(name string, given *pb.Source) {
+	own, set := proto.CloneOf(given), c.Spec.GetTableOptions()[name]
+	proto.Merge(own, set)
+	if given.GetTypes() != "" && set.GetTypes() != "" {
+		own.Types = given.GetTypes() + ", " + set.GetTypes()
+	}
+	if own.Files = nil; c.Spec.TableOptions == nil {
+		c.Spec.TableOptions = map[string]*pb.Source{}
+	}
+	c.Spec.TableOptions[name] = own
+	src := &pb.Source{}
+	if !api.HasInput(c.Spec) {
+		proto.Merge(src, c.Spec.GetSource())
+	}
+	proto.Merge(src, own)
+	src.Files, src.Folder = given.GetFiles(), c.Spec.GetSource().GetFolder()
+	c.Tables = append(c.Tables, &pb.Table{Name: name, Source: src})
+}
+
+// unknownOptions returns a fault for each of the table_options that names no table.
+func (c *Catalog) unknownOptions() (faults api.Faults) {
+	var names []string
+	for _, t := range c.Tables {
+		names = append(names, t.GetName())
+	}
+	for _, name := range slices.Sorted(maps.Keys(c.Spec.GetTableOptions())) {
+		if !slices.Contains(names, name) {
+			faults = append(faults, api.Fault{
+				Path: "table_options." + name, Problem: "names no table",
+				Meant: api.DidYouMean(name, names, "use a table's name, or a file's path as the query has it"),
+			})
+		}
+	}
+	return faults
+}
+
+// Named returns the tables that have one of some names, in the order of the tables.
+func Named(tables []*pb.Table, names ...string) []*pb.Table {
+	return slices.DeleteFunc(slices.Clone(tables), func(t *pb.Table) bool {
+		return !slices.ContainsFunc(names, func(name string) bool { return sqlname.Equal(name, t.GetName()) })
+	})
+}
+
+// Reads returns the names of the tables in a query of Spec, or in one that is derived from it. An empty
+// query has none.
+func (c *Catalog) Reads(ctx context.Context, sql string) (names []string, err error) {
+	if sql == "" {
+		return nil, nil
+	}
+	q, err := c.parse(ctx, sql)
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range q.Refs {
+		names = append(names, r.Name)
+	}
+	return names, nil
+}
+
+// AsInput returns a query of Spec that reads `input` in place of a table.
+func (c *Catalog) AsInput(ctx context.Context, sql, table string) (string, error) {
+	q, err := c.parse(ctx, sql)
+	if err != nil {
+		return "", err
+	}
+	return q.Rewrite(ctx, c.db, func(r *script.Ref) string {
+		if sqlname.Equal(r.Name, table) {
+			return api.SourceName
+		}
+		return ""
+	})
+}
+
+// FirstTables returns the tables that can be the source of a job without an input. There are none if its
+// first query reads nothing, as SELECT 42 does.
+func (c *Catalog) FirstTables(ctx context.Context) ([]*pb.Table, error) {
+	first := c.Spec.GetStages()[0]
+	names, err := c.Reads(ctx, first.GetSql())
+	if first.GetReads() != "" {
+		names = []string{first.GetReads()}
+	}
+	readsSource := func(s *pb.Stage) bool { return api.IsInputName(s.GetReads()) }
+	tables := Named(c.Tables, names...)
+	if slices.ContainsFunc(names, api.IsInputName) || len(tables) == 0 && slices.ContainsFunc(api.Stages(c.Spec), readsSource) {
+		return nil, ErrNoInput
+	}
+	return tables, err
+}

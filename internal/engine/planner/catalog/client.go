@@ -1,0 +1,96 @@
+package catalog
+
+import (
+	"context"
+	"errors"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/script"
+)
+
+// Tables returns the tables of a job, for a client. It returns only the named ones if this build has no SQL, or
+// if a query is wrong, which the planner will report.
+func Tables(ctx context.Context, spec *pb.JobSpec) []*pb.Table {
+	tables := newCatalog(nil, spec).Tables
+	if len(api.Queries(spec)) > 0 {
+		_ = duckdb.Borrow(func(db *duckdb.DB) error {
+			c, err := Read(ctx, db, spec)
+			if err == nil {
+				tables = c.Tables
+			}
+			return err
+		})
+	}
+	return tables
+}
+
+// LacksInput reports whether a job's first query reads an input that the job doesn't have. It returns false if
+// it can't tell.
+func LacksInput(ctx context.Context, spec *pb.JobSpec) bool {
+	return !api.HasInput(spec) && errors.Is(duckdb.Borrow(func(db *duckdb.DB) error {
+		c, err := Read(ctx, db, spec)
+		if err == nil {
+			_, err = c.FirstTables(ctx)
+		}
+		return err
+	}), ErrNoInput)
+}
+
+// Check returns the faults of a job's queries that show without its data: syntax errors, unknown tables and options,
+// and what a query may not do. It binds the queries that read no table. A build without SQL finds no faults.
+func Check(ctx context.Context, spec *pb.JobSpec) (faults api.Faults) {
+	if len(api.Queries(spec)) == 0 {
+		return newCatalog(nil, spec).unknownOptions()
+	}
+	_ = duckdb.Borrow(func(db *duckdb.DB) error {
+		c := newCatalog(db, spec)
+		for _, q := range queriesOf(c.Spec.GetStages(), "stages", "") {
+			if err := c.check(ctx, q.sql); err != nil {
+				faults = append(faults, api.Fault{Path: q.path, Problem: "is wrong", Meant: err.Error()})
+			}
+		}
+		if len(faults) > 0 { // some tables are unknown
+			return nil
+		}
+		faults = c.unknownOptions()
+		if api.LacksInput(spec) || api.HasInput(spec) { // api.Check reports the first
+			return nil
+		}
+		if _, err := c.FirstTables(ctx); err != nil {
+			faults = append(faults, api.Fault{Path: "source", Problem: "is missing", Meant: "the first query reads input: name the input with files, stdin, records or range"})
+		}
+		return nil
+	})
+	return faults
+}
+
+// check returns the first fault of a query.
+func (c *Catalog) check(ctx context.Context, sql *string) error {
+	if strings.TrimSpace(*sql) == "" { // api.Check reports it
+		return nil
+	}
+	if err := c.resolve(ctx, sql); err != nil {
+		return err
+	}
+	names, err := c.Reads(ctx, *sql)
+	if err == nil && len(names) == 0 {
+		_, err = derive.Derive(ctx, c.db, *sql, derive.Table{Columns: format.LineColumns()[:1], Absent: true})
+	}
+	return err
+}
+
+// Mentions reports whether a word or a string in a job's queries satisfies is. It needs no DuckDB, so a client
+// calls it to avoid the other functions here, which wait for DuckDB to start.
+func Mentions(spec *pb.JobSpec, is func(text string) bool) bool {
+	for _, sql := range api.Queries(spec) {
+		if script.Mentions(*sql, is) {
+			return true
+		}
+	}
+	return false
+}

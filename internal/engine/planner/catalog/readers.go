@@ -1,0 +1,304 @@
+package catalog
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// readerFormats has DuckDB's table functions that Millrace's own reader replaces.
+var readerFormats = map[string]pb.Format{
+	"read_csv": pb.Format_FORMAT_CSV, "read_csv_auto": pb.Format_FORMAT_CSV,
+	"read_json": pb.Format_FORMAT_JSON, "read_json_auto": pb.Format_FORMAT_JSON,
+	"read_ndjson": pb.Format_FORMAT_JSON, "read_ndjson_auto": pb.Format_FORMAT_JSON,
+	"read_parquet": pb.Format_FORMAT_PARQUET, "parquet_scan": pb.Format_FORMAT_PARQUET,
+}
+
+// reader is a path in a query, or a call such as read_csv.
+type reader struct {
+	// name is the table's name, unless another table has it.
+	name   string
+	source *pb.Source
+	// columns are the only columns of the files that the query sees; nil for all.
+	columns []string
+	// filename is the name of the column with the file's path.
+	filename string
+	// types are by position, for the columns in source.Csv.Names.
+	types []string
+	// undetected means that the call has auto_detect = false.
+	undetected bool
+}
+
+// readerOf returns the reader for a reference that names no known table.
+func readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
+	switch {
+	case ref.Call && readerFormats[ref.Name] == 0:
+		return nil, q.Forbid(ref)
+	case ref.Call:
+		arguments, err := q.Arguments(ref)
+		if err != nil {
+			return nil, err
+		}
+		if r, err = newReader(ref.Name, arguments); err != nil {
+			return nil, q.Refuse(ref, "%s: %v", ref.Name, err)
+		}
+	case ref.Path:
+		r = &reader{name: ref.Name, source: &pb.Source{Files: []string{ref.Name}}}
+	default:
+		return nil, q.Refuse(ref, "%v", derive.NoTable(ref.Name))
+	}
+	job := &pb.JobSpec{Source: r.source, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}
+	for _, f := range api.Check(job) {
+		if f.Path = fieldPrefix.Replace(f.Path); strings.HasPrefix(f.Path, "files[") {
+			f.Path = "the path"
+		}
+		return nil, q.Refuse(ref, "%s: %s", api.Clip(ref.Name, maxNameBytes), fieldPrefix.Replace(f.String()))
+	}
+	return r, nil
+}
+
+var fieldPrefix = strings.NewReplacer("source.csv.", "", "source.", "")
+
+// maxNameBytes limits the path in the name of a reader's table.
+const maxNameBytes = 1000
+
+// newReader maps the arguments of a call to a source.
+func newReader(function string, arguments []script.Value) (*reader, error) {
+	r := &reader{source: &pb.Source{Format: readerFormats[function]}}
+	known := optionsOf(r.source.GetFormat())
+	for _, v := range arguments {
+		switch set := known[v.Name]; {
+		case v.Name == "" && r.source.Files == nil:
+			r.source.Files = v.Texts()
+		case v.Name == "":
+			return nil, errors.New("only the first argument can lack a name: write several paths as a list, as in ['a', 'b']")
+		case set == nil:
+			names := slices.Sorted(maps.Keys(known))
+			return nil, fmt.Errorf("the option %s is not supported: %s", v.Name, api.DidYouMean(v.Name, names, "the options are "+strings.Join(names, ", ")))
+		default:
+			if err := set(r, v); err != nil {
+				return nil, fmt.Errorf("the option %s %w", v.Name, err)
+			}
+		}
+	}
+	if len(r.source.GetFiles()) == 0 {
+		return nil, errors.New("the first argument must be a path, or a list of paths")
+	}
+	path := api.Clip(r.source.GetFiles()[0], maxNameBytes)
+	if len(r.source.GetFiles()) > 1 {
+		path += ", …"
+	}
+	r.name = function + "(" + path + ")"
+	return r, r.finish()
+}
+
+// finish applies the options that depend on others.
+func (r *reader) finish() error {
+	names := r.source.GetCsv().GetNames()
+	if len(r.types) > len(names) {
+		return errors.New("a list of types needs a list of names: add it, or write types = {'column': 'TYPE'}")
+	}
+	for i, typ := range r.types {
+		r.declare(names[i], typ)
+	}
+	if !r.undetected {
+		return nil
+	}
+	if r.columns == nil {
+		return errors.New("auto_detect = false needs the columns, as in columns = {'id': 'BIGINT'}")
+	}
+	if r.source.GetFormat() == pb.Format_FORMAT_CSV {
+		c := r.csv()
+		c.Delimiter, c.Quote, c.Comment = cmp.Or(c.Delimiter, new(",")), cmp.Or(c.Quote, new(`"`)), cmp.Or(c.Comment, new(""))
+		c.Header, c.Skip = cmp.Or(c.Header, new(false)), cmp.Or(c.Skip, new(uint32(0)))
+	}
+	return nil
+}
+
+// selectFrom returns the SQL that shows the reader's table with the columns that the call asks for.
+func (r *reader) selectFrom(table string) string {
+	list := slices.Clone(r.columns)
+	switch {
+	case list != nil && r.filename != "":
+		list = append(list, "filename AS "+duckdb.QuoteName(r.filename))
+	case list == nil && r.filename != "" && r.filename != "filename":
+		list = []string{"* RENAME (filename AS " + duckdb.QuoteName(r.filename) + ")"}
+	case list == nil:
+		return table
+	}
+	return "(SELECT " + strings.Join(list, ", ") + " FROM " + table + ")"
+}
+
+func (r *reader) csv() *pb.Csv {
+	r.source.Csv = cmp.Or(r.source.Csv, &pb.Csv{})
+	return r.source.Csv
+}
+
+// declare gives a column a type.
+func (r *reader) declare(name, typ string) {
+	r.source.Types = strings.TrimPrefix(r.source.GetTypes()+", "+duckdb.QuoteName(name)+" "+typ, ", ")
+}
+
+// option applies a value to a reader. Its error continues "the option NAME".
+type option func(*reader, script.Value) error
+
+// optionsOf returns the options of the functions that read a format, by name.
+func optionsOf(f pb.Format) map[string]option {
+	all := map[string]option{}
+	add := func(names string, set option) {
+		for name := range strings.FieldsSeq(names) {
+			all[name] = set
+		}
+	}
+	add("filename", setFilename)
+	add("hive_partitioning", boolean(func(r *reader, b bool) { r.source.HivePartitioning = &b }))
+	add("union_by_name", boolean(func(r *reader, b bool) { r.source.UnionByName = b }))
+	if f == pb.Format_FORMAT_PARQUET {
+		return all
+	}
+	add("auto_detect", boolean(func(r *reader, b bool) { r.undetected = !b }))
+	add("columns", setColumns)
+	add("compression", setCompression)
+	add("ignore_errors", boolean(func(r *reader, b bool) { r.source.IgnoreErrors = b }))
+	add("sample_size", unneeded) // a value that disproves a guessed type restarts the job with a wider one
+	recordBytes := number(func(r *reader, n uint32) { r.source.MaxRecordBytes = new(int64(n)) })
+	if f == pb.Format_FORMAT_JSON {
+		add("format", oneOf("it is always detected", "auto", "array", "newline_delimited", "nd", "unstructured"))
+		add("records", oneOf("objects always become columns, and SELECT t FROM read_json(…) t gives each as one value", "auto", "true", "t", "1"))
+		add("maximum_object_size", recordBytes)
+		add("maximum_sample_files", unneeded)
+		return all
+	}
+	add("all_varchar", boolean(func(r *reader, b bool) { r.source.AllText = b }))
+	add("comment", text(func(r *reader, s string) { r.csv().Comment = &s }))
+	add("dateformat date_format", text(func(r *reader, s string) { r.csv().DateFormat = &s }))
+	add("timestampformat timestamp_format", text(func(r *reader, s string) { r.csv().TimestampFormat = &s }))
+	add("decimal_separator", text(func(r *reader, s string) { r.csv().Decimal = &s }))
+	add("delim sep delimiter", text(func(r *reader, s string) { r.csv().Delimiter = new(strings.ReplaceAll(s, `\t`, "\t")) }))
+	add("encoding", text(func(r *reader, s string) { r.source.Encoding = s }))
+	add("escape", text(func(r *reader, s string) { r.csv().Escape = &s }))
+	add("header", boolean(func(r *reader, b bool) { r.csv().Header = &b }))
+	add("max_line_size maximum_line_size", recordBytes)
+	add("names column_names", func(r *reader, v script.Value) error { r.csv().Names = v.Texts(); return nil })
+	add("new_line", text(func(r *reader, s string) {
+		r.csv().NewLine = new(strings.NewReplacer(`\r`, "\r", `\n`, "\n").Replace(s))
+	}))
+	add("null_padding", boolean(func(r *reader, b bool) { r.csv().NullPadding = &b }))
+	add("nullstr", setNulls)
+	add("parallel buffer_size files_to_sniff", unneeded)
+	add("quote", text(func(r *reader, s string) { r.csv().Quote = &s }))
+	add("skip", number(func(r *reader, n uint32) { r.csv().Skip = &n }))
+	add("strict_mode", boolean(func(r *reader, b bool) { r.csv().Strict = &b }))
+	add("thousands", text(func(r *reader, s string) { r.csv().Thousands = &s }))
+	add("types dtypes column_types", setTypes)
+	return all
+}
+
+// unneeded is an option that only tunes DuckDB's own reader.
+func unneeded(*reader, script.Value) error { return nil }
+
+func text(set func(*reader, string)) option {
+	return func(r *reader, v script.Value) error {
+		if v.Items != nil {
+			return errors.New("needs one string")
+		}
+		set(r, v.Text)
+		return nil
+	}
+}
+
+func boolean(set func(*reader, bool)) option {
+	return func(r *reader, v script.Value) error {
+		b, err := v.Bool()
+		set(r, b)
+		return err
+	}
+}
+
+func number(set func(*reader, uint32)) option {
+	return func(r *reader, v script.Value) error {
+		n, err := strconv.ParseUint(v.Text, 10, 32)
+		if err != nil {
+			return fmt.Errorf("is %q: write a whole number from 0 on", v.Text)
+		}
+		set(r, uint32(n))
+		return nil
+	}
+}
+
+// oneOf is an option whose allowed values all say what the reader does anyway.
+func oneOf(advice string, allowed ...string) option {
+	return func(_ *reader, v script.Value) error {
+		if slices.Contains(allowed, sqlname.Fold(v.Text)) {
+			return nil
+		}
+		return fmt.Errorf("has an unsupported value: leave it out; %s", advice)
+	}
+}
+
+func setNulls(r *reader, v script.Value) error {
+	r.csv().Nulls = slices.DeleteFunc(v.Texts(), func(s string) bool { return s == "" }) // an empty field is always NULL
+	return nil
+}
+
+// setFilename takes a boolean, or the name of the column.
+func setFilename(r *reader, v script.Value) error {
+	if b, err := v.Bool(); err != nil {
+		r.filename = v.Text
+	} else if b {
+		r.filename = "filename"
+	}
+	r.source.Filename = r.filename != ""
+	return nil
+}
+
+func setCompression(r *reader, v script.Value) error {
+	name := sqlname.Fold(v.Text)
+	n, known := api.ParseEnum(r.source.GetCompression().Descriptor(), strings.Replace(name, "uncompressed", "none", 1))
+	if r.source.Compression = pb.Compression(n); !known && !slices.Contains([]string{"auto", "auto_detect", "infer"}, name) {
+		return fmt.Errorf("is %q: write auto, %s", v.Text, strings.Join(api.ShortNames(r.source.GetCompression().Descriptor()), ", "))
+	}
+	return nil
+}
+
+// setTypes takes a struct of types by column, or a list of types by position.
+func setTypes(r *reader, v script.Value) error {
+	if len(v.Items) == 0 {
+		return errors.New("needs a struct, as in {'id': 'BIGINT'}")
+	}
+	for _, column := range v.Items {
+		switch {
+		case !derive.IsTypeName(column.Text):
+			return fmt.Errorf("has %q, which is no type", column.Text)
+		case column.Name == "":
+			r.types = append(r.types, column.Text)
+		default:
+			r.declare(column.Name, column.Text)
+		}
+	}
+	return nil
+}
+
+// setColumns takes a struct of all columns: those of CSV by position, and those of JSON by name.
+func setColumns(r *reader, v script.Value) error {
+	for _, column := range v.Items {
+		if column.Name == "" {
+			return errors.New("needs a struct, as in {'id': 'BIGINT'}")
+		}
+		if r.columns = append(r.columns, duckdb.QuoteName(column.Name)); r.source.GetFormat() == pb.Format_FORMAT_CSV {
+			r.csv().Names = append(r.csv().Names, column.Name)
+		}
+	}
+	return setTypes(r, v)
+}

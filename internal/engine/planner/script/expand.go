@@ -1,0 +1,355 @@
+package script
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// maxDepth is how deeply macros and views may use each other.
+const maxDepth = 64
+
+// errTooLarge is the refusal beyond maxDepth, and for a query that grows beyond the size that a job may have.
+var errTooLarge = &derive.Refusal{
+	Message: "the macros and views use each other too often, or one uses itself: remove the circle, or split the query into several stages", Position: -1,
+}
+
+// expand puts macros and views in place, from the outermost inwards, until the query has none.
+func (d *definitions) expand(ctx context.Context, sql string) (*Query, error) {
+	for depth := 0; ; depth++ {
+		t, err := parse(ctx, d.db, sql)
+		if err != nil {
+			return nil, err
+		}
+		edits, items, err := d.expandOnce(t)
+		switch {
+		case err != nil:
+			return nil, err
+		case len(edits) == 0:
+			return newQuery(t)
+		case depth == maxDepth:
+			return nil, errTooLarge
+		}
+		names, err := t.keepNames(ctx, d.db, items)
+		if err != nil {
+			return nil, err
+		}
+		sql = t.edited(append(edits, names...))
+	}
+}
+
+// expandOnce returns the edits for the outermost macros and views, and the unnamed columns that they change.
+func (d *definitions) expandOnce(t *tree) (edits []edit, items []node, err error) {
+	size, last := len(t.text), span{}
+	for _, p := range t.all {
+		if at := t.at(p.node); at < 0 || last.from <= at && at < last.to {
+			continue
+		}
+		e, err := d.expandNode(t, p)
+		if err != nil {
+			return nil, nil, err
+		} else if e.isEmpty() {
+			continue
+		}
+		if size += len(e.text); size > api.MaxQueryBytes {
+			return nil, nil, errTooLarge
+		}
+		edits, items, last = append(edits, e), append(items, p.item), e.span
+	}
+	return edits, items, nil
+}
+
+// expandNode returns the edit for one node; an empty one if the node stays.
+func (d *definitions) expandNode(t *tree, p *place) (edit, error) {
+	switch class := text(p.node, "class"); {
+	case p.is("BASE_TABLE"):
+		return d.expandTable(t, t.refAt(p))
+	case p.is("TABLE_FUNCTION"):
+		return d.expandTableFunction(t, p)
+	case class == "FUNCTION" && !p.parent.is("TABLE_FUNCTION"), class == "WINDOW":
+		return d.expandFunction(t, p)
+	case class == "COLUMN_REF":
+		return t.withoutSchema(p), nil
+	}
+	return edit{}, nil
+}
+
+// isOwnSchema reports whether a name's parts before the table's mean the schema that has all tables.
+func isOwnSchema(parts []string) bool {
+	return slices.Contains([]string{"main", "memory", "temp", "memory.main", "temp.main"}, sqlname.Fold(strings.Join(parts, ".")))
+}
+
+// withoutSchema returns the edit that makes t.a of main.t.a.
+func (t *tree) withoutSchema(column *place) edit {
+	parts, first := list[string](column.node, "column_names"), t.at(column.node)
+	for n := min(len(parts)-2, 2); n > 0; n-- {
+		isTable := func(p *place) bool {
+			return p.is("BASE_TABLE") && sqlname.Equal(cmp.Or(text(p.node, "alias"), text(p.node, "table_name")), parts[n])
+		}
+		if isOwnSchema(parts[:n]) && slices.ContainsFunc(t.all, isTable) {
+			return edit{span: span{first, first + 2*n}}
+		}
+	}
+	return edit{}
+}
+
+// expandTable removes a table's schema, and replaces a view with its query.
+func (d *definitions) expandTable(t *tree, r *Ref) (edit, error) {
+	if r == nil {
+		return edit{}, nil
+	}
+	parts := nameParts(r.place.node)
+	schema, name := parts[:len(parts)-1], parts[len(parts)-1]
+	switch {
+	case len(schema) == 0 || r.Path:
+	case !isOwnSchema(schema):
+		return edit{}, t.refuse(r.tokens.from, "there is no schema %s: write the table's name alone, or a file's path in single quotes", strings.Join(schema, "."))
+	case r.place.with.has(name):
+		return edit{}, t.refuse(r.tokens.from, "%s is hidden by the WITH query %s: give that query another name", r.Name, name)
+	default:
+		return edit{span: span{r.tokens.from, r.tokens.to - 1}}, nil
+	}
+	for _, v := range d.macros[key{view, sqlname.Fold(r.Name)}] {
+		for _, p := range v.all {
+			if inner := v.refAt(p); inner != nil && !inner.Call && r.place.with.has(inner.Name) {
+				return edit{}, t.refuse(r.tokens.from, "the view %s reads %s, which a WITH query hides here: give that query another name", r.Name, inner.Name)
+			}
+		}
+		sql := v.oneLine(v.body, nil)
+		if v.columns != "" {
+			sql = "(FROM " + sql + " AS " + duckdb.QuoteName(r.Name) + v.columns + ")"
+		}
+		return t.replace(r, sql), nil
+	}
+	return edit{}, nil
+}
+
+// expandTableFunction replaces a table macro with its query, and query_table('t') with the table.
+func (d *definitions) expandTableFunction(t *tree, p *place) (edit, error) {
+	call, first := child(p.node, "function"), t.at(p.node)
+	opener := t.afterName(first)
+	r := &Ref{Name: sqlname.Fold(text(call, "function_name")), tokens: span{first, t.next(opener)}, place: p}
+	if overloads := d.macros[key{tableMacro, r.Name}]; overloads != nil {
+		sql, err := d.call(t, opener-1, overloads, t.arguments(p, t.split(t.inside(opener), ",")))
+		return t.replace(r, sql), err
+	}
+	if arguments := list[node](call, "children"); r.Name == "query_table" && len(arguments) == 1 {
+		if table, ok := constant(arguments[0]); ok && table.Items == nil {
+			return edit{r.tokens, duckdb.QuoteString(table.Text)}, nil
+		}
+	}
+	return edit{}, nil
+}
+
+// expandFunction replaces the call of a scalar macro with its expression.
+func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
+	name, first := sqlname.Fold(text(p.node, "function_name")), t.at(p.node)
+	overloads := d.macros[key{scalarMacro, name}]
+	if overloads == nil {
+		return edit{}, nil
+	}
+	opener := t.afterName(first)
+	if !sqlname.Equal(t.token(opener-1).text, name) || !t.is(opener, "(") { // DuckDB has made the call of other syntax
+		return edit{}, nil
+	}
+	isAggregate := p.node["distinct"] == true || p.node["filter"] != nil || len(list[node](child(p.node, "order_bys"), "orders")) > 0
+	if isAggregate || text(p.node, "class") == "WINDOW" {
+		return edit{}, t.refuse(first, "the macro %s can't have DISTINCT, FILTER, ORDER BY or OVER: write them in its definition", name)
+	}
+	e, given := edit{span: span{first, t.next(opener)}}, t.split(t.inside(opener), ",")
+	qualified := opener-1 > first && !isOwnSchema(nameBefore(p.node))
+	if t.is(first-1, ".") {
+		e.from = t.expressionStart(list[node](p.node, "children")[0], first-1)
+	}
+	if qualified || e.from < first { // x.f(y) is f(x, y)
+		given = slices.Insert(given, 0, span{e.from, opener - 2})
+	}
+	var err error
+	e.text, err = d.call(t, opener-1, overloads, t.arguments(p, given))
+	return e, err
+}
+
+// nameBefore returns the names before a function's own: a schema, or the column of a call like x.f().
+func nameBefore(function node) []string {
+	return slices.DeleteFunc([]string{text(function, "catalog"), text(function, "schema")}, func(part string) bool { return part == "" })
+}
+
+// expressionStart returns the first token of an expression that ends before a token.
+func (t *tree) expressionStart(e node, end int) int {
+	start := end - 1
+	for _, p := range t.places(e) {
+		if at := t.at(p.node); at >= 0 {
+			start = min(start, at)
+		}
+	}
+	for t.token(start).opener > t.token(end).opener {
+		start = t.token(start).opener
+	}
+	return start
+}
+
+// arguments reads the arguments of a call.
+func (t *tree) arguments(call *place, given []span) (all []argument) {
+	below := t.places(call.node)
+	for _, one := range given {
+		var a argument
+		if sign := t.token(one.from+1).word + t.token(one.from+2).word; sign == ":=" || sign == "=>" {
+			a.name, one.from = t.token(one.from).text, one.from+3
+		}
+		for _, p := range below {
+			if at := t.at(p.node); one.from <= at && at < one.to && t.isColumn(p) {
+				a.columns = append(a.columns, t.token(at).text)
+			}
+		}
+		a.sql = t.oneLine(one, nil)
+		all = append(all, a)
+	}
+	return all
+}
+
+// isColumn reports whether a node's first token names a column, or a parameter in its place.
+func (t *tree) isColumn(p *place) bool {
+	at, before := t.at(p.node), nameBefore(p.node)
+	if p.is("COLUMN_REF") {
+		before = list[string](p.node, "column_names")
+	}
+	return len(before) > 0 && t.token(at).isName() && sqlname.Equal(t.token(at).text, before[0])
+}
+
+// call returns the body of the overload that takes some arguments. Name is the token of the macro's name.
+func (d *definitions) call(t *tree, name int, overloads []*macro, arguments []argument) (string, error) {
+	var bodies, signatures []string
+	for _, m := range overloads {
+		signatures = append(signatures, m.signature(t.token(name).text))
+		if bound, fits := m.bind(arguments); fits {
+			body, err := d.substitute(m, bound)
+			if err != nil {
+				return "", err
+			}
+			bodies = append(bodies, body)
+		}
+	}
+	switch len(bodies) {
+	case 0:
+		return "", t.refuse(name, "the arguments don't fit the macro: call it as %s", strings.Join(signatures, " or "))
+	case 1:
+		return bodies[0], nil
+	}
+	return "", t.refuse(name, "the arguments fit several overloads of the macro, and types can't choose one here: give the overloads different names")
+}
+
+// substitute returns a macro's body with arguments in place of its parameters. The names in an argument keep
+// their meaning, even if a lambda or a subquery of the body has the same ones.
+func (d *definitions) substitute(m *macro, arguments []argument) (string, error) {
+	changed, size := d.renameLambdas(m, arguments), 0
+	passed := map[int][]string{} // the arguments that each subquery reads, by its opening bracket
+	for _, p := range m.all {
+		at := m.at(p.node)
+		i := m.parameter(m.token(at).text)
+		if i < 0 || !m.isColumn(p) || changed[at] != "" || m.inLambdaOf(p, m.token(at).text) {
+			continue
+		}
+		changed[at] = "(" + arguments[i].sql + ")"
+		if size += len(changed[at]); size > api.MaxQueryBytes {
+			return "", errTooLarge
+		}
+		// A table function takes a name as text, as in query_table(t).
+		if subquery := m.outermostQuery(at); subquery >= 0 && len(arguments[i].columns) > 0 && !m.namesTable(p) {
+			name := d.newName()
+			passed[subquery], changed[at] = append(passed[subquery], changed[at]+" AS "+name), name
+		}
+	}
+	for opener, columns := range passed {
+		changed[opener] = "(SELECT __body.* FROM (SELECT " + strings.Join(columns, ", ") + "), ("
+		changed[m.token(opener).last] = ") AS __body)"
+	}
+	return m.oneLine(m.body, changed), nil
+}
+
+// namesTable reports whether a node is in the call of a function that reads a table or files.
+func (t *tree) namesTable(p *place) bool {
+	return p != nil && (p.is("TABLE_FUNCTION") && t.refAt(p) != nil || t.namesTable(p.parent))
+}
+
+// newName returns a name that no query has.
+func (d *definitions) newName() string {
+	d.names++
+	return fmt.Sprintf("__macro_%d", d.names)
+}
+
+// outermostQuery returns the opening bracket of the outermost subquery around a token; -1 if there is none.
+func (s *source) outermostQuery(i int) int {
+	found := -1
+	for ; i >= 0; i = s.token(i).opener {
+		if s.opensQuery(i) {
+			found = i
+		}
+	}
+	return found
+}
+
+// lambdaParameters returns the parameters of a lambda; none for another node, such as JSON's operator ->.
+func (t *tree) lambdaParameters(p *place) (names []string) {
+	if !p.is("LAMBDA") || p.parent == nil {
+		return nil
+	}
+	function := text(p.parent.node, "function_name")
+	takesLambda := strings.HasPrefix(function, "list_") || strings.HasPrefix(function, "array_") || slices.Contains([]string{"apply", "filter", "reduce"}, function)
+	if arguments := list[node](p.parent.node, "children"); !takesLambda || len(arguments) < 2 || t.at(arguments[1]) != t.at(p.node) {
+		return nil
+	}
+	for _, parameter := range t.places(child(p.node, "lhs")) {
+		names = append(names, list[string](parameter.node, "column_names")...)
+	}
+	return names
+}
+
+// inLambdaOf reports whether a node is in a lambda that has a parameter of some name.
+func (t *tree) inLambdaOf(p *place, name string) bool {
+	return p != nil && (hasName(t.lambdaParameters(p), name) || t.inLambdaOf(p.parent, name))
+}
+
+// renameLambdas returns new names for the tokens of lambda parameters that are called like a column in an argument.
+func (d *definitions) renameLambdas(m *macro, arguments []argument) map[int]string {
+	changed := map[int]string{}
+	for _, p := range m.all {
+		for _, name := range m.lambdaParameters(p) {
+			if !slices.ContainsFunc(arguments, func(a argument) bool { return hasName(a.columns, name) }) {
+				continue
+			}
+			fresh, in := d.newName(), m.lambdaTokens(p)
+			for i := in.from; i < in.to; i++ {
+				isOtherName := m.is(i-1, ".") || m.is(i+1, "(") || m.is(i+1, ":") && (m.is(i+2, "=") || m.is(m.token(i).opener, "{") && m.is(i-1, "{", ","))
+				if m.token(i).isName() && sqlname.Equal(m.token(i).text, name) && !isOtherName {
+					changed[i] = fresh
+				}
+			}
+		}
+	}
+	return changed
+}
+
+// lambdaTokens returns the tokens of a lambda: those of its call after the list, or all of a list comprehension.
+func (t *tree) lambdaTokens(lambda *place) span {
+	if at := t.at(lambda.node); t.is(at, "-") || t.is(at-1, "lambda") { // DuckDB places it at the arrow, or at the first parameter
+		in := t.inside(t.token(at).opener)
+		for i := in.from; i < at; i = t.next(i) {
+			if t.is(i, ",") {
+				in.from = i + 1
+			}
+		}
+		return in
+	}
+	return t.inside(t.at(lambda.parent.node))
+}
+
+func hasName(names []string, name string) bool {
+	return slices.ContainsFunc(names, func(other string) bool { return sqlname.Equal(other, name) })
+}

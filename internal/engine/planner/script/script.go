@@ -1,0 +1,81 @@
+// Package script turns the SQL that a user wrote into one SELECT over named tables. It decides which
+// statements may come before the query, puts macros and views in place, and finds the tables in DuckDB's
+// parse tree. It edits the text and keeps its lines, so that DuckDB's errors show the user's own query.
+//
+// DuckDB gives parse trees only for SELECT, so this package reads the few words around one in CREATE
+// MACRO, CREATE VIEW and COPY. Nothing here guards the sandbox: derive checks the final query again.
+package script
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+)
+
+// Read returns the query of a script, with its macros and views in place. It returns a *derive.Refusal
+// for a script that is wrong or not allowed.
+func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
+	s := newSource(sql)
+	statements := s.statements()
+	defined, text := &definitions{db: db, macros: map[key][]*macro{}}, ""
+	for _, statement := range statements {
+		var err error
+		switch advice, refused := unsupported[s.token(statement.from).word]; {
+		case text != "":
+			err = s.refuse(statement.from, "%d statements, but only one SELECT is allowed, after any macros and views: "+
+				"join queries with UNION ALL or WITH, or make them the stages of a job file", len(statements))
+		case s.is(statement.from, "create"):
+			err = defined.add(ctx, s, statement)
+		case refused:
+			err = s.refuse(statement.from, "%s is not supported%s", strings.ToUpper(s.token(statement.from).word), advice)
+		case statement.from == 0:
+			text = s.text[:s.token(statement.to-1).to]
+		default:
+			text = s.linesBefore(statement.from) + s.written(statement)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	if text == "" && len(statements) > 0 {
+		return nil, s.refuse(statements[len(statements)-1].from, "a query must follow the macros and views: add a semicolon and a SELECT")
+	}
+	return defined.expand(ctx, text)
+}
+
+func (s *source) statements() []span { return s.split(span{0, len(s.tokens)}, ";") }
+
+// Mentions reports whether a word, a name or a string of a script satisfies is.
+func Mentions(sql string, is func(text string) bool) bool {
+	return slices.ContainsFunc(newSource(sql).tokens, func(t token) bool { return is(t.text) })
+}
+
+// unsupported has the statements that can't run, by their first word, with the end of the message.
+var unsupported = func() map[string]string {
+	all := map[string]string{}
+	for words, advice := range map[string]string{
+		"explain":          ": remove it, and add --explain to see the plan, or --stats FILE to measure a run",
+		"set reset pragma": ": use --time-zone, --slots and --max-memory for the time zone, the threads and the memory; other settings are fixed",
+		"install load force": ": no extension can be added, and json, parquet and icu are built in, so remove the statement; " +
+			"to run another DuckDB, use --command",
+		"attach detach use import export": ", because a job has no database: export its tables as Parquet, and write FROM 'table.parquet'",
+		"insert update delete merge truncate alter drop comment": ", because a job changes no table: write a SELECT, " +
+			"and save its result with COPY (…) TO 'file' or --output",
+		"call": ": write SELECT * FROM the function",
+		"begin start commit end rollback abort checkpoint vacuum analyze prepare execute deallocate": ": remove the statement",
+		"copy": " here: only the last stage can have it, and only on the command line; a client of the API sets the job's sink",
+	} {
+		for word := range strings.FieldsSeq(words) {
+			all[word] = advice
+		}
+	}
+	return all
+}()
+
+// refuse returns a refusal that shows the place of a token.
+func (s *source) refuse(at int, format string, args ...any) error {
+	return derive.Locate(&derive.Refusal{Message: fmt.Sprintf(format, args...), Position: s.token(at).from}, s.text)
+}

@@ -1,0 +1,210 @@
+package script
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// Query is one SELECT, and the tables that it reads.
+type Query struct {
+	// Refs are in the order of the text. References to WITH queries are left out.
+	Refs []*Ref
+	tree *tree
+}
+
+// Ref is a place where a query reads a table or files.
+type Ref struct {
+	// Name is the table's name, the path, or the function's name in lower case.
+	Name string
+	// Path means that the name is written like a path: as a string, or with a dot or a slash.
+	Path bool
+	// Call means that a table function reads files, or does something else that derive doesn't allow.
+	Call bool
+
+	tokens span
+	place  *place
+}
+
+// newQuery finds the tables of a tree without macros and views.
+func newQuery(t *tree) (*Query, error) {
+	q := &Query{tree: t}
+	for _, p := range t.all {
+		r := t.refAt(p)
+		if r == nil {
+			if err := t.check(p); err != nil {
+				return nil, err
+			}
+		} else if n := len(q.Refs); n == 0 || q.Refs[n-1].tokens != r.tokens { // DuckDB copies the operand of a CASE
+			q.Refs = append(q.Refs, r)
+		}
+	}
+	return q, nil
+}
+
+// check refuses a node that no query may have.
+func (t *tree) check(p *place) error {
+	if err := derive.CheckCall(p.node); err != nil {
+		return t.refuse(t.at(p.node), "%v", err)
+	}
+	return nil
+}
+
+// bareFile matches the file names that need no quotes, such as data.csv.gz.
+var bareFile = regexp.MustCompile(`(?i)^\w+(\.\w+)?\.(csv|tsv|json|jsonl|ndjson|parquet)(\.(gz|zst))?$`)
+
+// refAt returns the reference that a node is; nil if it is none.
+func (t *tree) refAt(p *place) *Ref {
+	first := t.at(p.node)
+	switch {
+	case first < 0:
+	case p.is("TABLE_FUNCTION") && derive.CheckCall(p.node) != nil:
+		name := sqlname.Fold(text(child(p.node, "function"), "function_name"))
+		return &Ref{Name: name, Call: true, tokens: span{first, t.next(t.afterName(first))}, place: p}
+	case p.is("BASE_TABLE"):
+		parts := nameParts(p.node)
+		r := &Ref{Name: strings.Join(parts, "."), tokens: span{first, t.afterName(first)}, place: p}
+		if len(parts) > 1 {
+			r.Path = bareFile.MatchString(r.Name)
+		} else if r.Path = t.token(first).quote == '\'' || strings.ContainsAny(r.Name, "./"); p.with.has(r.Name) {
+			return nil
+		}
+		return r
+	}
+	return nil
+}
+
+// nameParts returns a table's name after its catalog and its schema, if it has them.
+func nameParts(table node) []string {
+	parts := []string{text(table, "catalog_name"), text(table, "schema_name")}
+	return append(slices.DeleteFunc(parts, func(part string) bool { return part == "" }), text(table, "table_name"))
+}
+
+// Rewrite returns the query with other tables. With returns the SQL for a reference, a quoted name or a
+// subquery, or "" to keep it. Each table keeps its alias, and each column its name.
+func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) string) (string, error) {
+	var edits []edit
+	var items []node
+	for _, r := range q.Refs {
+		if sql := with(r); sql != "" {
+			edits, items = append(edits, q.tree.replace(r, sql)), append(items, r.place.item)
+		}
+	}
+	names, err := q.tree.keepNames(ctx, db, items)
+	return q.tree.edited(append(edits, names...)), err
+}
+
+// replace returns the edit that puts other SQL in the place of a table.
+func (t *tree) replace(r *Ref, sql string) edit {
+	e := edit{r.tokens, sql}
+	if text(r.place.node, "alias") == "" {
+		e.text += " AS " + duckdb.QuoteName(r.defaultAlias())
+	}
+	if t.is(e.from-1, "table") {
+		e.from--
+	}
+	if t.is(r.tokens.from-1, "table", "describe", "desc", "summarize", "show") { // these take only a bare name, or a query
+		e.text = "FROM " + e.text
+	}
+	return e
+}
+
+// defaultAlias returns the name that DuckDB gives a table without an alias.
+func (r *Ref) defaultAlias() string {
+	if !r.Path || strings.ContainsAny(r.Name, "*?[") {
+		return r.Name
+	}
+	stem, _, _ := strings.Cut(strings.TrimLeft(path.Base(r.Name), "."), ".")
+	return cmp.Or(stem, r.Name)
+}
+
+// Refuse returns a refusal that shows the place of a reference.
+func (q *Query) Refuse(r *Ref, format string, args ...any) error {
+	return q.tree.refuse(r.tokens.from, format, args...)
+}
+
+// Forbid returns the refusal for a call of a table function that reads no files of ours.
+func (q *Query) Forbid(r *Ref) error { return q.tree.check(r.place) }
+
+// Value is a constant: a text, a list, or a struct. Numbers and booleans are text.
+type Value struct {
+	// Name is the name of an option, or of a struct's field; otherwise empty.
+	Name string
+	// Text is the value unless it is a list or a struct.
+	Text string
+	// Items are the elements of a list, or the fields of a struct; nil for a text.
+	Items []Value
+}
+
+// Texts returns a list's texts, or a single text as a list.
+func (v Value) Texts() (texts []string) {
+	if v.Items == nil {
+		return []string{v.Text}
+	}
+	for _, item := range v.Items {
+		texts = append(texts, item.Text)
+	}
+	return texts
+}
+
+// Bool returns a value as a boolean.
+func (v Value) Bool() (bool, error) {
+	if i := slices.Index([]string{"true", "t", "1", "false", "f", "0"}, sqlname.Fold(v.Text)); i >= 0 {
+		return i < 3, nil
+	}
+	return false, fmt.Errorf("is %q: write true or false", v.Text)
+}
+
+// Arguments returns the arguments of a call. Each must be a constant.
+func (q *Query) Arguments(r *Ref) (values []Value, err error) {
+	for _, e := range list[node](child(r.place.node, "function"), "children") {
+		name := text(e, "alias")
+		if left := list[string](child(e, "left"), "column_names"); text(e, "type") == "COMPARE_EQUAL" && len(left) == 1 {
+			name, e = left[0], child(e, "right")
+		}
+		v, ok := constant(e)
+		if !ok {
+			return nil, q.Refuse(r, "%s of %s must be a constant: write a string, a number, a boolean, a list or a struct", cmp.Or(name, "the path"), r.Name)
+		}
+		v.Name = sqlname.Fold(name)
+		values = append(values, v)
+	}
+	return values, nil
+}
+
+// constant returns the value of a literal, or of strings that are joined with ||.
+func constant(e node) (v Value, ok bool) {
+	function := text(e, "function_name")
+	switch kind := text(e, "type"); {
+	case kind == "VALUE_CONSTANT":
+		value := child(e, "value")
+		return Value{Text: fmt.Sprint(value["value"])}, value["is_null"] == false && text(child(value, "type"), "id") != "DECIMAL"
+	case kind == "COLUMN_REF": // as in DuckDB, a name stands for its text
+		return Value{Text: strings.Join(list[string](e, "column_names"), ".")}, true
+	case kind == "OPERATOR_CAST":
+		return constant(child(e, "child"))
+	case kind != "ARRAY_CONSTRUCTOR" && !slices.Contains([]string{"list_value", "struct_pack", "||"}, function):
+		return v, false
+	}
+	v.Items = []Value{}
+	for _, inner := range list[node](e, "children") {
+		item, ok := constant(inner)
+		if !ok || item.Items != nil {
+			return v, false
+		}
+		item.Name = text(inner, "alias")
+		v.Items = append(v.Items, item)
+	}
+	if function == "||" {
+		return Value{Text: strings.Join(v.Texts(), "")}, true
+	}
+	return v, true
+}

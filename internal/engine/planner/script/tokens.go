@@ -1,0 +1,260 @@
+package script
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// token is a word, a quoted text or a punctuation mark.
+type token struct {
+	text     string // without quotes
+	word     string // in lower case; empty if the token is quoted
+	quote    byte   // ' for a string, " for a name, and otherwise 0
+	from, to int    // its bytes in the text
+	// last is the index of an opening bracket's closing one, and otherwise the token's own.
+	last int
+	// opener is the index of the innermost open bracket before the token; -1 if there is none.
+	opener int
+}
+
+// isName reports whether the token is a word or a quoted name.
+func (t token) isName() bool { return t.quote == '"' || t.word != "" && isWordByte(t.word[0]) }
+
+// source is SQL with its tokens. DuckDB's parse tree says where a table or a call begins, and the
+// tokens say where it ends.
+type source struct {
+	text   string
+	tokens []token
+}
+
+// span is the tokens [from, to) of a source.
+type span struct{ from, to int }
+
+func (s span) isEmpty() bool { return s.from >= s.to }
+
+// newSource splits SQL into tokens, without spaces and comments. Unicode's spaces become plain ones, since
+// DuckDB would change them, and with them all later positions.
+func newSource(text string) *source {
+	s, plain, opener := &source{}, []byte(text), -1
+	for at := 0; at < len(text); {
+		t, size := firstToken(text[at:])
+		if t.word == "" && t.quote == 0 {
+			if text[at] >= utf8.RuneSelf {
+				copy(plain[at:], strings.Repeat(" ", size))
+			}
+			at += size
+			continue
+		}
+		t.from, t.to, t.last, t.opener = at, at+size, len(s.tokens), opener
+		switch t.word {
+		case "(", "[", "{":
+			opener = len(s.tokens)
+		case ")", "]", "}":
+			if opener >= 0 {
+				s.tokens[opener].last, opener = len(s.tokens), s.tokens[opener].opener
+			}
+		}
+		s.tokens, at = append(s.tokens, t), at+size
+	}
+	s.text = string(plain)
+	return s
+}
+
+// firstToken returns the token at the start of a text, and its length. A space or a comment is the zero token.
+func firstToken(text string) (t token, size int) {
+	switch c, width := utf8.DecodeRuneInString(text); {
+	case c == 0: // DuckDB's parser refuses it
+	case isSpace(c):
+		return t, width
+	case strings.HasPrefix(text, "--"):
+		if size = strings.IndexAny(text, "\r\n"); size < 0 {
+			size = len(text)
+		}
+		return t, size
+	case strings.HasPrefix(text, "/*"):
+		return comment(text)
+	case c == '\'' || c == '"':
+		return quoted(text, false)
+	case c|0x20 == 'e' && strings.HasPrefix(text[1:], "'"):
+		t, size = quoted(text[1:], true)
+		return t, size + 1
+	case c == '$' && strings.HasPrefix(text[1+wordSize(text[1:], "_"):], "$"):
+		tag := text[:2+wordSize(text[1:], "_")]
+		inner, after, _ := strings.Cut(text[len(tag):], tag)
+		return token{text: inner, quote: '\''}, len(text) - len(after)
+	}
+	if size = 1; isWordByte(text[0]) {
+		size = wordSize(text, "$")
+	}
+	return token{text: text[:size], word: sqlname.Fold(text[:size])}, size
+}
+
+func isSpace(c rune) bool {
+	return strings.ContainsRune(" \t\n\r\f\u2060\ufeff", c) || '\u2000' <= c && c <= '\u200f' || c != '\u1680' && unicode.Is(unicode.Zs, c)
+}
+
+func isWordByte(c byte) bool {
+	return c == '_' || c >= utf8.RuneSelf || '0' <= c && c <= '9' || 'a' <= c|0x20 && c|0x20 <= 'z'
+}
+
+// wordSize returns the length of the word at the start of a text. The word may contain the extra characters.
+func wordSize(text, extra string) int {
+	for i, c := range text {
+		if isSpace(c) || !isWordByte(text[i]) && !strings.ContainsRune(extra, c) {
+			return i
+		}
+	}
+	return len(text)
+}
+
+// endless is the token for a comment or a quote without an end, which DuckDB's parser reports.
+var endless = token{word: "…"}
+
+// comment reads the block comment at the start of a text. Comments nest.
+func comment(text string) (token, int) {
+	depth := 0
+	for i := 0; i+1 < len(text); i++ {
+		switch text[i : i+2] {
+		case "/*":
+			depth, i = depth+1, i+1
+		case "*/":
+			if depth, i = depth-1, i+1; depth == 0 {
+				return token{}, i + 1
+			}
+		}
+	}
+	return endless, len(text)
+}
+
+// quoted reads the string or the quoted name at the start of a text.
+func quoted(text string, backslashes bool) (token, int) {
+	var value []byte
+	for quote, i := text[0], 1; i < len(text); i++ {
+		switch more := i+1 < len(text); {
+		case more && backslashes && text[i] == '\\':
+			i++
+			value = append(value, cmp.Or(escapes[text[i]], text[i]))
+			continue
+		case more && text[i] == quote && text[i+1] == quote:
+			i++
+		case text[i] == quote:
+			return token{text: string(value), quote: quote}, i + 1
+		}
+		value = append(value, text[i])
+	}
+	return endless, len(text)
+}
+
+var escapes = map[byte]byte{'t': '\t', 'n': '\n', 'r': '\r'}
+
+// token returns a token by its index; the zero token beyond the ends.
+func (s *source) token(i int) token {
+	if i < 0 || i >= len(s.tokens) {
+		return token{last: i, opener: -1, from: len(s.text), to: len(s.text)}
+	}
+	return s.tokens[i]
+}
+
+// is reports whether a token is one of some words or marks.
+func (s *source) is(i int, words ...string) bool { return slices.Contains(words, s.token(i).word) }
+
+// isKeyword is like is, but false for a word that is used as a name.
+func (s *source) isKeyword(i int, words ...string) bool {
+	return s.is(i, words...) && !s.is(i-1, ".", "as")
+}
+
+// next returns the index after a token, or after the closing bracket of an opening one.
+func (s *source) next(i int) int { return s.token(i).last + 1 }
+
+// inside returns the tokens between an opening bracket and its closing one.
+func (s *source) inside(opener int) span { return span{opener + 1, s.token(opener).last} }
+
+// find returns the index of the first of some keywords in a span, outside of brackets; in.to if there is none.
+func (s *source) find(in span, words ...string) int {
+	i := in.from
+	for i < in.to && !s.isKeyword(i, words...) {
+		i = s.next(i)
+	}
+	return min(i, in.to)
+}
+
+// split divides a span at a mark outside of brackets. It leaves out empty parts.
+func (s *source) split(in span, mark string) (parts []span) {
+	for in.from < in.to {
+		end := in.from
+		for end < in.to && !s.is(end, mark) {
+			end = s.next(end)
+		}
+		if end > in.from {
+			parts = append(parts, span{in.from, min(end, in.to)})
+		}
+		in.from = end + 1
+	}
+	return parts
+}
+
+// afterName returns the index after a name whose parts are joined by dots.
+func (s *source) afterName(i int) int {
+	for s.is(i+1, ".") {
+		i += 2
+	}
+	return i + 1
+}
+
+// written returns the text of a span, with the comments in it.
+func (s *source) written(in span) string {
+	if in.isEmpty() {
+		return ""
+	}
+	return s.text[s.token(in.from).from:s.token(in.to-1).to]
+}
+
+// linesBefore returns the line breaks before a token. A statement that follows them keeps its line numbers.
+func (s *source) linesBefore(i int) string { return lineBreaks(s.text[:s.token(i).from]) }
+
+func lineBreaks(text string) string { return strings.Repeat("\n", strings.Count(text, "\n")) }
+
+// oneLine returns the text of a span without comments and line breaks. Changed has other text for some tokens.
+func (s *source) oneLine(in span, changed map[int]string) string {
+	var line strings.Builder
+	for i := in.from; i < in.to; i++ {
+		if i > in.from && s.token(i).from > s.token(i-1).to {
+			line.WriteByte(' ')
+		}
+		line.WriteString(cmp.Or(changed[i], s.written(span{i, i + 1})))
+	}
+	return line.String()
+}
+
+// edit replaces tokens with text. An edit of no tokens inserts it.
+type edit struct {
+	span
+	text string
+}
+
+// edited returns the text after some edits, with the same line numbers. It skips an edit inside another one.
+func (s *source) edited(edits []edit) string {
+	slices.SortFunc(edits, func(a, b edit) int { return cmp.Or(cmp.Compare(a.from, b.from), cmp.Compare(a.to, b.to)) })
+	var out strings.Builder
+	done := 0
+	for _, e := range slices.Compact(edits) {
+		from, old := s.token(e.from).from, s.written(e.span)
+		if from < done {
+			continue
+		}
+		out.WriteString(s.text[done:from])
+		if e.from > 0 && s.token(e.from-1).to == from && !s.is(e.from-1, "(") { // a quote needs no space around it
+			out.WriteByte(' ')
+		}
+		out.WriteString(e.text + lineBreaks(old))
+		if done = from + len(old); e.to < len(s.tokens) && s.token(e.to).from == done && !s.is(e.to, ")", ",") {
+			out.WriteByte(' ')
+		}
+	}
+	return out.String() + s.text[done:]
+}

@@ -1,0 +1,228 @@
+package script
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// node is an object in DuckDB's parse tree.
+type node = map[string]any
+
+func child(n node, key string) node {
+	c, _ := n[key].(node)
+	return c
+}
+
+func list[T any](n node, key string) (items []T) {
+	all, _ := n[key].([]any)
+	for _, v := range all {
+		if item, ok := v.(T); ok {
+			items = append(items, item)
+		}
+	}
+	return items
+}
+
+func text(n node, key string) string {
+	s, _ := n[key].(string)
+	return s
+}
+
+// tree is a SELECT with its parse tree.
+type tree struct {
+	*source
+	all []*place // its nodes
+	// offsets are the tokens' positions in the text that DuckDB has parsed.
+	offsets []int
+}
+
+// parse lets DuckDB parse a SELECT.
+func parse(ctx context.Context, db derive.Querier, sql string) (*tree, error) {
+	t := &tree{source: newSource(sql)}
+	root, err := derive.Parse(ctx, db, t.with(nil))
+	if errors.Is(err, derive.ErrNoTree) {
+		if root, err = derive.Parse(ctx, db, t.with(t.pivotValues())); err != nil {
+			err = derive.ErrNoTree
+		}
+	}
+	t.all = t.places(root)
+	return t, derive.Locate(err, t.text)
+}
+
+// with returns the text with insertions after some tokens, and notes where the tokens are in it.
+func (t *tree) with(after map[int]string) string {
+	var sql []byte
+	done := 0
+	t.offsets = make([]int, len(t.tokens))
+	for i, token := range t.tokens {
+		t.offsets[i] = len(sql) + token.from - done
+		sql, done = append(append(sql, t.text[done:token.to]...), after[i]...), token.to
+	}
+	return string(sql) + t.text[done:]
+}
+
+// pivotValues returns the insertions that give each column of a PIVOT a list of values. Without one, DuckDB
+// makes several statements of the query, and no tree.
+func (s *source) pivotValues() map[int]string {
+	after := map[int]string{}
+	for i := range s.tokens {
+		isClause := s.is(i+1, "(") && s.is(s.find(s.inside(i+1), "for"), "for") // as in FROM t PIVOT (… FOR …)
+		if !s.isKeyword(i, "pivot", "pivot_wider") || isClause {
+			continue
+		}
+		end := s.find(span{i + 1, len(s.tokens)}, ")", "group", "order", "limit", "offset", "union", "except", "intersect", "pivot")
+		columns := span{end, end}
+		for on := s.find(span{i, end}, "on"); on < end; on = s.find(span{on + 1, end}, "on") { // the others belong to joins
+			columns.from = on + 1
+		}
+		columns.to = s.find(columns, "using")
+		for _, column := range s.split(columns, ",") {
+			switch in := s.find(column, "in"); {
+			case in == column.to:
+				after[column.to-1] = " IN (NULL) "
+			case s.opensQuery(in + 1): // the subquery becomes a part of one value
+				after[in], after[s.token(in+1).last] = " (0 + ", ") "
+			}
+		}
+	}
+	return after
+}
+
+// opensQuery reports whether a token is the bracket around a subquery.
+func (s *source) opensQuery(i int) bool {
+	return s.is(i, "(") && s.is(i+1, "select", "from", "with", "values", "table", "pivot", "unpivot", "describe", "summarize")
+}
+
+// at returns the index of the token at which DuckDB places a node; -1 if the node has no place.
+func (t *tree) at(n node) int {
+	number, _ := n["query_location"].(json.Number)
+	offset, err := number.Int64()
+	if err != nil {
+		return -1
+	}
+	i, _ := slices.BinarySearch(t.offsets, int(offset)+1)
+	return i - 1
+}
+
+// place is a node with its surroundings.
+type place struct {
+	node
+	parent *place // nil for the root
+	with   *scope
+	// item is the outermost expression of a SELECT list that has the node and no alias; nil if there is none.
+	item node
+}
+
+// scope is a list of the WITH queries that a node can read.
+type scope struct {
+	name  string
+	outer *scope
+}
+
+func (s *scope) has(name string) bool {
+	return s != nil && (sqlname.Equal(s.name, name) || s.outer.has(name))
+}
+
+// places returns all nodes below a root, in the order of the text. Parents come before children at the same token.
+func (t *tree) places(root node) (all []*place) {
+	var visit func(v any, at place)
+	visit = func(v any, at place) {
+		items, _ := v.([]any)
+		for _, item := range items {
+			visit(item, at)
+		}
+		if at.node, _ = v.(node); at.node == nil {
+			return
+		}
+		all = append(all, &at)
+		inner := place{parent: &at, with: at.with, item: at.item}
+		for _, entry := range list[node](child(at.node, "cte_map"), "map") {
+			visit(entry, inner)
+			inner.with = &scope{text(entry, "key"), inner.with}
+		}
+		for _, e := range list[node](at.node, "select_list") {
+			listed := inner
+			if listed.item == nil && text(e, "alias") == "" {
+				listed.item = e
+			}
+			visit(e, listed)
+		}
+		for _, key := range slices.Sorted(maps.Keys(at.node)) {
+			switch below := inner; {
+			case key == "right" && at.is("RECURSIVE_CTE_NODE"):
+				below.with = &scope{text(at.node, "cte_name"), below.with}
+				visit(at.node[key], below)
+			case key != "cte_map" && key != "select_list":
+				visit(at.node[key], below)
+			}
+		}
+	}
+	visit(root, place{})
+	all = slices.DeleteFunc(all, func(p *place) bool { return p.node["query_location"] == nil })
+	slices.SortStableFunc(all, func(a, b *place) int { return cmp.Compare(t.at(a.node), t.at(b.node)) })
+	return all
+}
+
+// is reports whether a node is of a type.
+func (p *place) is(kind string) bool { return p != nil && text(p.node, "type") == kind }
+
+// within reports whether a node is of a type, or is below one that is.
+func (p *place) within(kind string) bool { return p != nil && (p.is(kind) || p.parent.within(kind)) }
+
+// keepNames returns the edits that give expressions of SELECT lists their present names as aliases. DuckDB names
+// a column after its expression, which other edits are about to change.
+func (t *tree) keepNames(ctx context.Context, db derive.Querier, items []node) (edits []edit, err error) {
+	var named []node
+	seen := map[int]bool{}
+	for _, item := range items {
+		if item == nil || seen[t.at(item)] && t.at(item) >= 0 {
+			continue
+		}
+		seen[t.at(item)] = true
+		if start := t.itemStart(item); start >= 0 {
+			named, edits = append(named, item), append(edits, edit{span: span{start, start}})
+		}
+	}
+	names, err := derive.ColumnNames(ctx, db, named)
+	for i, name := range names {
+		edits[i].text = duckdb.QuoteName(name) + ":"
+	}
+	return edits, err
+}
+
+// itemStart returns the first token of an expression in a SELECT list; -1 if its columns aren't named after it.
+func (t *tree) itemStart(item node) int {
+	inner := -1
+	for _, p := range t.places(item) {
+		switch {
+		case p.within("SELECT_NODE"):
+		case p.is("STAR") || text(item, "class") == "COLUMN_REF":
+			return -1
+		case inner < 0:
+			inner = t.at(p.node)
+		}
+	}
+	for ; inner >= 0; inner = t.token(inner).opener { // from the expression's own brackets outwards
+		start := -1
+		for i := t.token(inner).opener + 1; i < inner; i = t.next(i) {
+			switch {
+			case t.isKeyword(i, "select"), start >= 0 && t.is(i, ","), start == i && t.is(i, "distinct", "all"):
+				start = i + 1
+			case start == i && t.is(i, "on"):
+				start = t.next(i + 1)
+			}
+		}
+		if start >= 0 {
+			return start
+		}
+	}
+	return -1
+}

@@ -117,7 +117,7 @@ func TimeFormatFlag(format string) string {
 // FormatFlag returns a format flag as a user types it: for a table, or for the job's input if table
 // is empty. The values true and false are those of switches.
 func FormatFlag(table, name, value string) string {
-	needsQuotes := func(c rune) bool { return !unicode.IsLetter(c) && !strings.ContainsRune("%/.,:_-", c) }
+	needsQuotes := func(c rune) bool { return !unicode.IsLetter(c) && !strings.ContainsRune("%/._-", c) }
 	switch {
 	case table != "":
 		return TableOption(table, name+"="+value)
@@ -125,7 +125,7 @@ func FormatFlag(table, name, value string) string {
 		return "--" + name
 	case value == "false":
 		return "--" + name + "=false"
-	case strings.ContainsFunc(value, needsQuotes):
+	case len(value) == 1 || strings.ContainsFunc(value, needsQuotes):
 		value = shellQuoted(value)
 	}
 	return "--" + name + " " + value

@@ -147,7 +147,7 @@ func TestValuesAfterTheSample(t *testing.T) {
 	const utc, types = "t\n2024-07-01 10:00:00\n", "t TIMESTAMP" // a declared type drops no offset either
 	w.want(w.run("", "run", "-q", "--time-zone", "UTC", "--types", types, "--sql", "SELECT t FROM input", "zone.json"), 0, utc)
 	w.want(w.run("", "run", "-q", "--time-zone", "UTC", "--types", types, "--sql", "SELECT t FROM input", "zone.json", "none.json"), 0, utc+"2024-07-01 12:00:00\n")
-	w.want(w.run("", "run", "-q", "--time-zone", "UTC", "--types", types, "--sql", "SELECT u AS t FROM input", "zone.json"), 0, utc)
+	w.want(w.run("", "run", "-q", "--time-zone", "UTC", "--types", types, "--sql", "SELECT u AS t FROM input", "zone.json"), 0, "t\n2024-07-01 10:00:00+00\n")
 	w.want(w.run("{\"t\":\"2026-01-31 16:40:39\"}\n", "run", "-q", "--follow", "--format", "json", "--time-zone", "Europe/Vienna", "--sql", "SELECT t FROM input", "-"),
 		0, "t\n2026-01-31 16:40:39\n")
 }

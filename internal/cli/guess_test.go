@@ -1,6 +1,10 @@
 package cli
 
-import "testing"
+import (
+	"strings"
+	"syscall"
+	"testing"
+)
 
 func TestAGuessKeepsTheText(t *testing.T) {
 	needSQL(t)
@@ -40,12 +44,22 @@ func TestErrorsNameTheFlagsForNumbers(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "id;v\n1;1,234.5\n2;7\n3;8\n", "b.csv": "id,w\n1,NA\n", "late.csv": lateCSV("2", "NA")})
 	for flag, args := range map[string][]string{
-		"--csv-thousands ,":                  {"SELECT v::DECIMAL FROM input", "a.csv"},
-		"read it, use --csv-thousands ,":     {"SELECT v FROM input", "--types", "v DOUBLE", "a.csv"},
+		"--csv-thousands ','":                {"SELECT v::DECIMAL FROM input", "a.csv"},
+		"read it, use --csv-thousands ','":   {"SELECT v FROM input", "--types", "v DOUBLE", "a.csv"},
 		"--table-option 'b.csv.csv-null=NA'": {"SELECT sum(w) FROM input JOIN 'b.csv' USING (id)", "a.csv"},
 		"--csv-null NA":                      {"SELECT sum(v) FROM input", "late.csv"},
 	} {
 		w.want(w.run("", append([]string{"run", "--sql"}, args...)...), 1, "", flag)
+	}
+}
+
+func TestAStreamNotesItsGuessesWhileItRuns(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "AD,Andorra\nAT,Austria\n"})
+	const note = "begins with a header (--csv-header=false"
+	got := w.interrupted(w.command("run", "--follow", "--sql", "FROM input", "a.csv"), note, syscall.SIGINT)
+	if strings.Count(got.stderr, note) != 1 {
+		t.Error(got.stderr)
 	}
 }
 

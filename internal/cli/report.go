@@ -114,6 +114,7 @@ type reporter struct {
 
 	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
 	waitText   string      // the latest explanation of why the job is waiting
+	guesses    []string    // the notes that showGuesses has printed
 	first      *pb.Job     // the job's status in the first progress event
 	summary    *pb.Summary // the job's outcome; nil until the end event arrives
 }
@@ -217,6 +218,7 @@ func (r *reporter) handle(event *pb.Event) {
 	case *pb.Event_Progress:
 		r.first = cmp.Or(r.first, e.Progress)
 		r.bar.setJob(e.Progress)
+		r.showGuesses(e.Progress)
 	case *pb.Event_Activity:
 		r.bar.setActivity(e.Activity)
 	case *pb.Event_Waiting:
@@ -232,6 +234,20 @@ func (r *reporter) handle(event *pb.Event) {
 	case *pb.Event_End:
 		r.summary = e.End
 		r.bar.stop()
+	}
+}
+
+// showGuesses prints a stream's notes about doubtful guesses as soon as it is planned. The summary of
+// a stream may never come.
+func (r *reporter) showGuesses(job *pb.Job) {
+	if r.spec.GetFollow() == nil || r.options.quiet || r.options.explain || r.app.json {
+		return
+	}
+	for _, note := range job.GetNotes() {
+		if strings.HasPrefix(note, api.GuessNotePrefix) && !slices.Contains(r.guesses, note) {
+			r.guesses = append(r.guesses, note)
+			fmt.Fprintln(r.bar, view.Plain(note))
+		}
 	}
 }
 
@@ -336,6 +352,9 @@ func (r *reporter) printOutcome() error {
 		return nil
 	case r.app.json:
 		return r.app.printJSON(r.summary)
+	}
+	if job := r.summary.GetJob(); job != nil {
+		job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(note string) bool { return slices.Contains(r.guesses, note) })
 	}
 	_, err := fmt.Fprint(r.app.stderr, view.Summary(r.summary))
 	return err

@@ -249,7 +249,7 @@ func Reason(err error, f pb.Format) string {
 	case errors.As(err, new(reader.UnknownField)):
 		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
 	case count == reader.FieldCount{Has: 1, Wanted: 2}:
-		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal , or --csv-thousands ,"
+		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','"
 	case count.Has < count.Wanted:
 		hint = "--csv-null-padding reads missing fields as NULL"
 	case errors.Is(err, reader.ErrComment):

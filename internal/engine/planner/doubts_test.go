@@ -61,7 +61,7 @@ func TestDoubtfulGuessesAreNoted(t *testing.T) {
 		{"country,2024\nAustria,5\n", "", "that 0.csv has no header (--csv-header reads its first line as one)", ""},
 
 		{"id   size  cut\n1    0.23  good\n2    0.21  fair\n", "", "that 0.csv has one column (--csv-delimiter whitespace fits too)", ""},
-		{"root:x:0\nbin:x:1\n", "", "that 0.csv has one column (--csv-delimiter : fits too)", ""},
+		{"root:x:0\nbin:x:1\n", "", "that 0.csv has one column (--csv-delimiter ':' fits too)", ""},
 		{"a\x01b\nc\x01d\n", "", `that 0.csv has one column (--csv-delimiter '\x01' fits too)`, ""},
 		{"1,a;b\n2,c;d\n", "", `the delimiter "," for 0.csv (--csv-delimiter ';' fits too)`, ""},
 		{"1,a;b\n2,c;d\n", "csv: {delimiter: ','}", "", ""},

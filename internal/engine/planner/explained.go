@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/api"
@@ -68,7 +69,11 @@ func (p *planner) explainHeader(s fileStart) string {
 	csv, name := p.plan.GetCsv(), p.nameOf(s.fragment)
 	switch given := p.spec.GetSource().GetCsv(); {
 	case !csv.GetHeader() && (given == nil || given.Header == nil):
-		return fmt.Sprintf("The first line of %s was read as a record, so the columns have no names. If it is the header, use --csv-header; if it is a title, --csv-skip 1.", name)
+		reason := fmt.Sprintf("The first line of %s was read as a record, so the columns have no names. If it is the header, use --csv-header; if it is a title, --csv-skip 1.", name)
+		if first, _, _ := bytes.Cut(s.Text, []byte("\n")); csv.GetDelimiter() == "," && !bytes.Contains(first, []byte(",")) {
+			reason += " One column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','."
+		}
+		return reason
 	case len(p.plan.GetColumns()) == 1 && given.GetDelimiter() == "":
 		return fmt.Sprintf("%s was read as one column. If it has more, use --csv-delimiter; if its header is further down, --csv-skip.", name)
 	case csv.GetSkip() > given.GetSkip():
@@ -111,22 +116,25 @@ func (p *planner) whyNot(c *pb.Column, starts []fileStart, typ, noun string) str
 	if isCSV {
 		flags, explained = format.CSVAdvice(p.flagTable(), bad.misfits...)
 	}
-	switch others := len(bad.misfits) - explained; {
+	others := len(bad.misfits) - explained
+	switch {
 	case values+len(bad.misfits) == 0 && !p.seen:
 		return "because it is empty in the first records. Give its type, as in " + p.typeFlag(c, typ)
+	case noun == "time" && explained > 0 && values+explained < others && mayBeTimes(bad.misfits):
+		return "and some of its values are no times: use " + flags
 	case values+explained == 0 || values+explained < others:
 		return ""
 	case len(bad.misfits) > 0:
-		because := fmt.Sprintf("because %q in %s, is no %s: ", format.Excerpt([]byte(bad.misfits[0]), shownBytes), bad.place, noun)
-		cast := fmt.Sprintf("TRY_CAST(%s AS %s) makes NULL of such values", api.SQLName(c.GetName()), typ)
-		if others == 0 {
-			return because + "use " + flags
-		} else if explained > 0 {
-			return because + cast + "; for some of them, use " + flags
-		} else if isCSV && len(bad.misfits[0]) <= shownBytes {
-			return because + cast + ", and so does " + p.flag("csv-null", bad.misfits[0])
+		advice := fmt.Sprintf("TRY_CAST(%s AS %s) makes NULL of such values", api.SQLName(c.GetName()), typ)
+		switch {
+		case others == 0:
+			advice = "use " + flags
+		case explained > 0:
+			advice += "; for some of them, use " + flags
+		case isCSV && len(bad.misfits[0]) <= shownBytes:
+			advice += ", and so does " + p.flag("csv-null", bad.misfits[0])
 		}
-		return because + cast
+		return fmt.Sprintf("because %q in %s, is no %s: %s", format.Excerpt([]byte(bad.misfits[0]), shownBytes), bad.place, noun, advice)
 	}
 	if found := p.detected[c]; found != nil && found.Doubt.Has != "" {
 		return "because it has " + found.Doubt.Has + ". To calculate with it, use " + p.typeFlag(c, found.Doubt.Other)
@@ -134,6 +142,12 @@ func (p *planner) whyNot(c *pb.Column, starts []fileStart, typ, noun string) str
 		return "because " + typ + " would change how some of its values are written. To calculate with it, use " + p.typeFlag(c, typ)
 	}
 	return ""
+}
+
+// mayBeTimes reports whether values begin with a digit or mean NULL. Only ISO 8601 fits a declared
+// TIMESTAMP, so times in other formats are among its misfits.
+func mayBeTimes(values []string) bool {
+	return !slices.ContainsFunc(values, func(value string) bool { return value[0]-'0' > 9 && !reader.MeansNull(value) })
 }
 
 // flaws describes the bad records of the sample.

@@ -47,7 +47,7 @@ func (r *run) text(ctx context.Context) error {
 }
 
 // sameInArrow are types whose Arrow columns are the same from the text reader and from DuckDB.
-var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP"}
+var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP", reader.TimestampTZ}
 
 // selected returns the columns of a query that only selects columns, and so needs no DuckDB; nil
 // for other queries.

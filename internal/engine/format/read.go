@@ -58,7 +58,7 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 		skip = fatal
 	}
 	for _, bad := range d.batch.Bad {
-		record := &processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: Reason(bad.Err, in.Format), Cause: bad.Err}
+		record := &processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: Reason(bad, in.Format), Cause: bad.Err}
 		if in.Ignores != nil && in.Ignores(record) {
 			continue
 		}

@@ -213,7 +213,8 @@ func firstByte(s string) byte {
 }
 
 // Reason describes why the reader found a record bad, and names the flag that helps.
-func Reason(err error, f pb.Format) string {
+func Reason(bad reader.Bad, f pb.Format) string {
+	err := bad.Err
 	misfits, _ := errors.AsType[reader.Misfits](err)
 	count, _ := errors.AsType[reader.FieldCount](err)
 	hint, flags := "", ""
@@ -248,7 +249,7 @@ func Reason(err error, f pb.Format) string {
 		hint = "to read it, use " + flags
 	case errors.As(err, new(reader.UnknownField)):
 		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
-	case count == reader.FieldCount{Has: 1, Wanted: 2}:
+	case count == reader.FieldCount{Has: 1, Wanted: 2} && bad.Offset == 0: // it may be the header of one column
 		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','"
 	case count.Has < count.Wanted:
 		hint = "--csv-null-padding reads missing fields as NULL"

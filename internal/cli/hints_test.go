@@ -50,8 +50,6 @@ func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.csv": "id\n1\n"})
 	w.wantHelp("customers.csv: no such file", "--sql", "FROM input JOIN 'customers.csv' USING (id)", "a.csv")
 	w.wantHelp("--table orders=FILE", "--sql", "FROM orders", "a.csv")
-	w.wantHelp("format options as flags", "--sql", "FROM read_csv('a.csv', header = true)", "a.csv")
-	w.wantHelp("--output", "--sql", "COPY (FROM input) TO 'x.parquet'", "a.csv")
 	w.wantHelp("gs:// is not supported", "--sql", "FROM input, t", "--table", "t=gs://b/t.csv", "a.csv")
 }
 

@@ -125,9 +125,9 @@ func TestNamedFilesOnACluster(t *testing.T) {
 	c.want(c.ask("submit", "--wait", "--upload", "--sql", joined), 0, answer(joined))
 	scanned := "SELECT secret, count(n) AS k FROM '" + outside + "/*.csv' FULL JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL"
 	c.want(c.ask("submit", "--wait", "--upload", "--partitions", "2", "--sql", scanned), 0, answer(scanned))
-	// The first name has a Kelvin sign. DuckDB finds no table with the second name, and would read the file.
+	// The first name has a Kelvin sign. As for DuckDB, the second name is no table, but a file.
 	hidden := "SELECT 1 FROM input, \"" + outside + "/\u212a.csv\", (FROM VALUES (1) v(x), \"" + outside + "/k.csv\") WHERE missing"
-	c.want(c.ask("submit", "--wait", "--table", outside+"/\u212a.csv=customers.csv", "--sql", hidden, "customers.csv"), 1, "", "there is no table")
+	c.want(c.ask("submit", "--wait", "--table", outside+"/\u212a.csv=customers.csv", "--sql", hidden, "customers.csv"), 1, "", "outside")
 	for _, query := range []string{joined, "FROM 'link/1.csv'", "FROM 'customers.csv', read_csv('" + outside + "/1.csv')"} {
 		c.want(c.ask("submit", "--wait", "--sql", query), 1, "", "outside")
 	}

@@ -175,7 +175,7 @@ func optionsOf(f pb.Format) map[string]option {
 	recordBytes := number(func(r *reader, n uint32) { r.source.MaxRecordBytes = new(int64(n)) })
 	if f == pb.Format_FORMAT_JSON {
 		add("format", oneOf("it is always detected", "auto", "array", "newline_delimited", "nd", "unstructured"))
-		add("records", oneOf("objects always become columns, and SELECT t FROM read_json(…) t gives each as one value", "auto", "true", "t", "1"))
+		add("records", oneOf("objects always become columns, and SELECT t FROM read_json(…) t gives each as one value", "auto", "true"))
 		add("maximum_object_size", recordBytes)
 		add("maximum_sample_files", unneeded)
 		return all
@@ -254,10 +254,12 @@ func setNulls(r *reader, v script.Value) error {
 
 // setFilename takes a boolean, or the name of the column.
 func setFilename(r *reader, v script.Value) error {
-	if b, err := v.Bool(); err != nil {
-		r.filename = v.Text
-	} else if b {
+	switch v.Text {
+	case "true", "1":
 		r.filename = "filename"
+	case "false", "0":
+	default:
+		r.filename = v.Text
 	}
 	r.source.Filename = r.filename != ""
 	return nil

@@ -239,7 +239,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 func (d *deriver) stages(ctx context.Context, query string, root node, inputs int) (*Derivation, error) {
 	written, wrong := d.bind(ctx, query)
 	result, err := d.describe(ctx, root, d.columns)
-	switch known := wrong == nil && inputs > 0 && len(d.virtual) == 0 && ctx.Err() == nil; {
+	switch known := wrong == nil && (inputs > 0 || d.in.Absent) && len(d.virtual) == 0 && ctx.Err() == nil; {
 	case known && (err != nil || !sameTypes(result, written)):
 		return asWritten(query, written, "the query can't be rewritten to run in parallel"), nil
 	case err != nil:

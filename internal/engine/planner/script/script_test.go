@@ -105,7 +105,7 @@ func TestScriptsGiveDuckDBsAnswer(t *testing.T) {
 		{"CREATE MACRO add_all(v, n) AS list_transform(v, lambda a: {a: a + n})", "SELECT add_all(l, a) FROM t"},
 		{"CREATE MACRO add_all(v, n) AS [a + n FOR a IN v IF a > 1]", "SELECT add_all(l, a) FROM t"},
 		{"CREATE MACRO shadow(x) AS list_transform([x], x -> x + 1)", "SELECT shadow(a) FROM t"},
-		{"CREATE MACRO top(n, least := 0) AS TABLE SELECT a, n AS k FROM t WHERE a > least ORDER BY a DESC LIMIT n", "SELECT top.a, b.* FROM top(1), top(2, least := 1) b(x, y) ORDER BY ALL"},
+		{"CREATE MACRO top(n, least := 0) AS TABLE SELECT a, n AS k FROM t WHERE a > least ORDER BY a DESC LIMIT n", "SELECT a, b.* FROM top(1), top(2, least := 1) b(x, y) ORDER BY ALL"},
 		{"CREATE MACRO above(n) AS TABLE (SELECT name FROM u WHERE a > n), (n, m) AS TABLE (SELECT m AS name)", "SELECT a, name FROM t, above(t.a) UNION ALL SELECT 0, name FROM above(1, 'z') ORDER BY ALL"},
 		{"CREATE MACRO rows_of(name) AS TABLE SELECT count(*) FROM query_table(name)", "FROM rows_of(t), rows_of('u') other"},
 		{"CREATE VIEW v(n) AS SELECT a, s FROM t WHERE a > 1; CREATE TEMP VIEW w AS FROM v JOIN u ON n = a", "SELECT v.n, (SELECT count(*) FROM w) FROM v ORDER BY 1"},

@@ -7,6 +7,7 @@ import (
 	"path"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
@@ -190,7 +191,11 @@ func constant(e node) (v Value, ok bool) {
 	case kind == "COLUMN_REF": // as in DuckDB, a name stands for its text
 		return Value{Text: strings.Join(list[string](e, "column_names"), ".")}, true
 	case kind == "OPERATOR_CAST":
-		return constant(child(e, "child"))
+		v, ok = constant(child(e, "child"))
+		if b, err := v.Bool(); err == nil && text(child(e, "cast_type"), "id") == "BOOLEAN" { // as true and false are parsed
+			v.Text = strconv.FormatBool(b)
+		}
+		return v, ok
 	case kind != "ARRAY_CONSTRUCTOR" && !slices.Contains([]string{"list_value", "struct_pack", "||"}, function):
 		return v, false
 	}

@@ -74,6 +74,7 @@ func (a *app) describe(ctx context.Context, job *newJob, o *runOptions) error {
 		}
 		input = describe.New(explained, size)
 		job.Spec.Stages[0].Processor = &pb.Stage_Sql{Sql: input.Query()}
+		job.Spec.Batch = &pb.Batching{Bytes: input.BatchBytes(o.Slots)}
 		if a.json {
 			return nil
 		}

@@ -16,7 +16,7 @@ const (
 	// rowBits is the length of a row. It is enough for 2^31 distinct values in each row.
 	rowBits = 32
 	// allRows is the number of rows that the sketches of all columns share, within the bounds for each.
-	allRows          = 1 << 18
+	allRows          = 1 << 17
 	minRows, maxRows = 1 << 9, 1 << 13
 )
 
@@ -25,13 +25,18 @@ func newSketch(columns int) sketch {
 	return sketch{min(max(allRows/max(columns, 1), minRows), maxRows)}
 }
 
-// bitsOf returns the SQL for the number of bits that a column of hashes sets. The upper half of a hash
-// chooses the row, and the trailing zeros of the lower half choose the bit.
-func (s sketch) bitsOf(hash string) string {
+// bitOf returns the SQL for the position of a hash's bit. The upper half of the hash chooses the row,
+// and the trailing zeros of the lower half choose the bit in it.
+func (s sketch) bitOf(hash string) string {
 	row := fmt.Sprintf("((%s >> 32)::BIGINT * %d >> 32)", hash, s.rows)
 	lower := fmt.Sprintf("((%s & %d)::BIGINT | %d)", hash, 1<<(rowBits-1)-1, int64(1)<<(rowBits-1))
 	zeros := fmt.Sprintf("bit_count(~%s & (%[1]s - 1))", lower)
-	return fmt.Sprintf("bit_count(bitstring_agg(%s * %d + %s, 0, %d))", row, rowBits, zeros, s.rows*rowBits-1)
+	return fmt.Sprintf("%s * %d + %s", row, rowBits, zeros)
+}
+
+// countBits returns the SQL for the number of bits that are set, with %s for the column of positions.
+func (s sketch) countBits() string {
+	return fmt.Sprintf("bit_count(bitstring_agg(%%s, 0, %d))", s.rows*rowBits-1)
 }
 
 // estimate returns the number of distinct values that is expected to set the given number of bits.

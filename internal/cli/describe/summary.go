@@ -1,6 +1,7 @@
 package describe
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"regexp"
@@ -27,91 +28,86 @@ func (in *Input) summarized() []Column { return in.Columns[:min(len(in.Columns),
 
 // Query returns the query whose result AddSummary takes. Unless the input is small, all of its aggregates
 // have partial results of a fixed size. So the job is split, and needs no more memory for more records.
+//
+// The planner's time grows with the size of the query. So the expressions that all columns share are
+// written once, with COLUMNS. Column i has its value in vi, that value as a number in ni, and its hash or
+// its bit of the sketch in hi. Each field of the result has the same suffix, as in min_i.
 func (in *Input) Query() string {
 	columns := in.summarized()
 	sketch := newSketch(len(columns))
-	var inner, summaries []string
+	hash, countHashes := `hash(COLUMNS('^v(\d+)$'))`, "count(DISTINCT %s)"
+	if !in.DistinctIsExact {
+		hash, countHashes = sketch.bitOf(hash), sketch.countBits()
+	}
+	var values []string
+	fields := []string{"count(*) AS records"}
 	for i, c := range columns {
-		value, hash := fmt.Sprintf("v%d", i), fmt.Sprintf("h%d", i)
-		column := "input." + duckdb.QuoteName(c.Name)
-		inner = append(inner, column+" AS "+value, hashOf(column, c.Type)+" AS "+hash)
-		hashes := sketch.bitsOf(hash)
-		if in.DistinctIsExact {
-			hashes = "count(DISTINCT " + hash + ")"
+		add := func(field, expression, of string) {
+			fields = append(fields, fmt.Sprintf(expression, fmt.Sprint(of, i))+fmt.Sprintf(" AS %s_%d", field, i))
 		}
-		summaries = append(summaries, fmt.Sprintf("{values: count(%s), hashes: %s, %s, %s}",
-			value, hashes, rangeOf(value, c.Type), momentsOf(value, c.Type)))
+		add("values", "count(%s)", "v")
+		add("hashes", countHashes, "h")
+		value := "input." + duckdb.QuoteName(c.Name)
+		if unorderedType.MatchString(c.Type) {
+			value += "::VARCHAR" // DuckDB gives the same hash to many nested values, such as [] and NULL
+		} else {
+			add("min", "min(%s)::VARCHAR", "v")
+			add("max", "max(%s)::VARCHAR", "v")
+			add("type", "typeof(min(%s))", "v") // a guessed type becomes wider if a late value doesn't fit
+		}
+		values = append(values, fmt.Sprintf("%s AS v%d", value, i))
+		if numberType.MatchString(c.Type) {
+			// DuckDB's stddev fails over NaN, infinity and numbers whose squares overflow.
+			values = append(values, fmt.Sprintf("if(abs(%s::DOUBLE) < 1e140, %[1]s::DOUBLE, NULL) AS n%d", value, i))
+			add("numbers", "count(%s)", "n")
+			add("mean", "avg(%s)", "n")
+			add("stddev", "stddev(%s)", "n")
+		}
 	}
-	return fmt.Sprintf("SELECT count(*) AS records, [%s] AS columns FROM (SELECT %s FROM input)", strings.Join(summaries, ", "), strings.Join(inner, ", "))
+	return fmt.Sprintf(`SELECT %s FROM (SELECT *, %s AS "h\1" FROM (SELECT %s FROM input))`, strings.Join(fields, ", "), hash, strings.Join(values, ", "))
 }
 
-// hashOf returns the SQL for the hash of a value. A nested value is hashed as text, because DuckDB gives
-// the same hash to many of them, such as [] and NULL.
-func hashOf(value, typ string) string {
-	if unorderedType.MatchString(typ) {
-		value += "::VARCHAR"
-	}
-	return "hash(" + value + ")"
-}
-
-// rangeOf returns the SQL for the fields type, min and max of a summary. The job reports the type,
-// because it restarts with a wider one if a late value doesn't fit a guessed type.
-func rangeOf(value, typ string) string {
-	if unorderedType.MatchString(typ) {
-		return "type: NULL, min: NULL, max: NULL"
-	}
-	return fmt.Sprintf("type: typeof(min(%s)), min: min(%[1]s)::VARCHAR, max: max(%[1]s)::VARCHAR", value)
-}
-
-// momentsOf returns the SQL for the fields mean and stddev of a summary. DuckDB's stddev fails over NaN,
-// infinity and numbers whose squares overflow, so a column with such a value has neither field.
-func momentsOf(value, typ string) string {
-	if !numberType.MatchString(typ) {
-		return "mean: NULL, stddev: NULL"
-	}
-	number := value + "::DOUBLE"
-	if typ != "FLOAT" && typ != "DOUBLE" {
-		return fmt.Sprintf("mean: avg(%s), stddev: stddev(%[1]s)", number)
-	}
-	tame := fmt.Sprintf("CASE WHEN abs(%s) < 1e140 THEN %[1]s END", number)
-	allTame := fmt.Sprintf("count(%s) = count(%s)", tame, value)
-	return fmt.Sprintf("mean: CASE WHEN %s THEN avg(%s) END, stddev: CASE WHEN %[1]s THEN stddev(%[2]s) END", allTame, tame)
+// BatchBytes returns the size of a batch for Query, given the number of slots. Each batch starts and
+// writes all sketches, so the small batches that a job usually begins with would waste most of their time.
+func (in *Input) BatchBytes(slots int) int64 {
+	const least, most = 2 * maxExactBytes, 128 << 20
+	return min(max(in.Bytes/int64(2*slots)+1, least), most)
 }
 
 // AddSummary adds the result of Query, which is one row of JSON.
 func (in *Input) AddSummary(result []byte) error {
-	var row struct {
-		Records int64
-		Columns []struct {
-			Summary
-			Type   string
-			Values int64
-			Hashes int64 // the number of distinct hashes, or of the bits that they set in the sketch
+	var row map[string]json.RawMessage
+	err := json.Unmarshal(result, &row)
+	read := func(field string, into any) {
+		if value, ok := row[field]; ok {
+			err = cmp.Or(err, json.Unmarshal(value, into))
 		}
 	}
-	if err := json.Unmarshal(result, &row); err != nil {
-		return fmt.Errorf("read the summary: %w", err)
-	}
+	read("records", &in.Records)
 	columns := in.summarized()
-	if len(row.Columns) != len(columns) {
-		return fmt.Errorf("the summary has %d columns instead of %d", len(row.Columns), len(columns))
-	}
-	in.Records = row.Records
-	sketch := newSketch(len(columns))
-	for i, got := range row.Columns {
-		s := got.Summary
-		s.Nulls = row.Records - got.Values
-		if s.Distinct = got.Hashes; !in.DistinctIsExact {
-			s.Distinct = sketch.estimate(got.Hashes)
+	for i := range columns {
+		c, s := &columns[i], &Summary{}
+		var values, numbers int64
+		for field, into := range map[string]any{
+			"values": &values, "hashes": &s.Distinct, "min": &s.Min, "max": &s.Max, "type": &c.Type,
+			"numbers": &numbers, "mean": &s.Mean, "stddev": &s.Stddev,
+		} {
+			read(fmt.Sprintf("%s_%d", field, i), into)
 		}
-		if s.Nulls > 0 { // NULL has a hash too
+		if !in.DistinctIsExact {
+			s.Distinct = newSketch(len(columns)).estimate(s.Distinct)
+		}
+		if s.Nulls = in.Records - values; s.Nulls > 0 { // NULL has a hash too
 			s.Distinct--
 		}
-		s.Distinct = min(max(s.Distinct, 1), got.Values)
-		columns[i].Summary = &s
-		if got.Type != "" {
-			columns[i].Type = got.Type
+		s.Distinct = min(max(s.Distinct, 1), values)
+		if numbers < values {
+			s.Mean, s.Stddev = nil, nil
 		}
+		c.Summary = s
+	}
+	if err != nil {
+		return fmt.Errorf("read the summary: %w", err)
 	}
 	return nil
 }

@@ -155,7 +155,8 @@ func (p *parts) takeMoments(a *aggregate) {
 	n := a.call("count", x)
 	column := p.add(
 		fmt.Sprintf("struct_pack(n := %s, m := %s, s := %s * %s)", n, a.call("avg", x), a.call("var_pop", x), n),
-		"list_reduce(list(%[1]s) FILTER (WHERE %[1]s.n > 0), lambda a, b: struct_pack("+
+		// Not FILTER: for each one, DuckDB reserves a copy of the arguments of all aggregates.
+		"list_reduce(nullif(list_filter(list(%[1]s), lambda a: a.n > 0), []), lambda a, b: struct_pack("+
 			"n := a.n + b.n, "+
 			"m := a.m + (b.m - a.m) * b.n / (a.n + b.n), "+
 			"s := a.s + b.s + (b.m - a.m) * (b.m - a.m) * a.n * b.n / (a.n + b.n)))", "")

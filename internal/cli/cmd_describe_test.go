@@ -98,3 +98,38 @@ func TestTheSummaryIsSplit(t *testing.T) {
 		t.Errorf("%v: %+v", err, split)
 	}
 }
+
+// Many columns share their aggregates. Each has a number and its triple, or one text twice, and then a NULL.
+func TestDescribeManyColumns(t *testing.T) {
+	needSQL(t)
+	const count = 100
+	var rows [4][]string
+	for i := range count {
+		cells := []string{fmt.Sprint("c", i), fmt.Sprint(i + 1), fmt.Sprint(3 * (i + 1)), ""}
+		if i%10 == 0 {
+			cells[1], cells[2] = fmt.Sprint("t", i), fmt.Sprint("t", i)
+		}
+		for row, cell := range cells {
+			rows[row] = append(rows[row], cell)
+		}
+	}
+	var text string
+	for _, row := range rows {
+		text += strings.Join(row, ",") + "\n"
+	}
+	got := newWorld(t, map[string]string{"a.csv": text}).described("", "a.csv")
+	if got.Records != 3 || len(got.Columns) != count {
+		t.Fatalf("%+v", got)
+	}
+	for i, c := range got.Columns {
+		want := fmt.Sprintln("BIGINT", 1, 2, i+1, 3*(i+1))
+		if i%10 == 0 {
+			want = fmt.Sprintf("VARCHAR 1 1 t%d t%[1]d\n", i)
+		} else if *c.Mean != float64(2*(i+1)) {
+			t.Errorf("%s has the mean %v", c.Name, *c.Mean)
+		}
+		if text := fmt.Sprintln(c.Type, c.Nulls, c.Distinct, *c.Min, *c.Max); text != want {
+			t.Errorf("%s: got %s, want %s", c.Name, text, want)
+		}
+	}
+}

@@ -86,7 +86,7 @@ func New(explained *pb.ExplainJobResponse, bytes int64) *Input {
 	for _, c := range plan.GetResultColumns() {
 		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: timeFormats[c.GetName()]})
 	}
-	in.DistinctIsExact = bytes <= maxExactBytes && len(in.Columns) <= maxExactColumns
+	in.DistinctIsExact = bytes <= maxExactBytes
 	return in
 }
 

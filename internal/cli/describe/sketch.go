@@ -25,18 +25,14 @@ func newSketch(columns int) sketch {
 	return sketch{min(max(allRows/max(columns, 1), minRows), maxRows)}
 }
 
-// bitOf returns the SQL for the position of a hash's bit. The upper half of the hash chooses the row,
-// and the trailing zeros of the lower half choose the bit in it.
-func (s sketch) bitOf(hash string) string {
-	row := fmt.Sprintf("((%s >> 32)::BIGINT * %d >> 32)", hash, s.rows)
-	lower := fmt.Sprintf("((%s & %d)::BIGINT | %d)", hash, 1<<(rowBits-1)-1, int64(1)<<(rowBits-1))
-	zeros := fmt.Sprintf("bit_count(~%s & (%[1]s - 1))", lower)
-	return fmt.Sprintf("%s * %d + %s", row, rowBits, zeros)
-}
-
-// countBits returns the SQL for the number of bits that are set, with %s for the column of positions.
-func (s sketch) countBits() string {
-	return fmt.Sprintf("bit_count(bitstring_agg(%%s, 0, %d))", s.rows*rowBits-1)
+// bitsOf returns the SQL for the number of bits that the values of a column set. The upper half of a
+// value's hash chooses the row, and the trailing zeros of the lower half choose the bit in it.
+func (s sketch) bitsOf(column string) string {
+	row := fmt.Sprintf("((hash(%s) >> 32)::BIGINT * %d >> 32)", column, s.rows)
+	lower := fmt.Sprintf("((hash(%s) & %d)::BIGINT | %d)", column, 1<<(rowBits-1)-1, int64(1)<<(rowBits-1))
+	bit := fmt.Sprintf("%s * %d + bit_count(~%s & (%[3]s - 1))", row, rowBits, lower)
+	const unlessNull = " + nullif((%s IS NULL)::INT, 1)" // within CASE, DuckDB would compute the hash three times
+	return fmt.Sprintf("bit_count(bitstring_agg(%s"+unlessNull+", 0, %d))", bit, column, s.rows*rowBits-1)
 }
 
 // estimate returns the number of distinct values that is expected to set the given number of bits.

@@ -1,7 +1,7 @@
 package describe
 
 import (
-	"cmp"
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"regexp"
@@ -11,11 +11,13 @@ import (
 )
 
 const (
-	// maxSummarized is the most columns that get a summary. Planning time and memory grow with their number.
-	maxSummarized = 500
-	// Distinct values are counted exactly up to this size of the input. That takes a hash table for each
-	// column, and the job is not split.
-	maxExactBytes, maxExactColumns = 4 << 20, 50
+	// maxSummarized is the most columns that get a summary. Each needs a sketch in every batch.
+	maxSummarized = 1000
+	// maxExactBytes is the largest input whose distinct values are counted exactly. That takes a hash
+	// table, and the job is not split.
+	maxExactBytes = 4 << 20
+	// maxUnstacked is the most columns that get aggregates of their own. Aggregates take long to plan.
+	maxUnstacked = 24
 )
 
 var (
@@ -26,46 +28,88 @@ var (
 
 func (in *Input) summarized() []Column { return in.Columns[:min(len(in.Columns), maxSummarized)] }
 
+// stack is columns of one type that share their aggregates. The query turns each record into rows, and
+// groups them by their level: the first has the first column of each stack, and so on.
+type stack struct {
+	typ     string // empty for the unordered types, whose values are read as text
+	columns []*Column
+}
+
+// stacks returns the stacks of the columns, and the height of the highest one.
+func (in *Input) stacks() (all []*stack, height int) {
+	columns, byType := in.summarized(), map[string]*stack{}
+	for i, c := range columns {
+		if unorderedType.MatchString(c.Type) {
+			c.Type = ""
+		}
+		if byType[c.Type] == nil || len(columns) <= maxUnstacked {
+			byType[c.Type] = &stack{typ: c.Type}
+			all = append(all, byType[c.Type])
+		}
+		s := byType[c.Type]
+		s.columns = append(s.columns, &columns[i])
+		height = max(height, len(s.columns))
+	}
+	return all, height
+}
+
+// values returns the SQL for the values of a stack's columns, and for their types. The job reports the
+// types, because it restarts with a wider type if a late value doesn't fit a guessed one.
+func (s *stack) values(height int) (values, types string) {
+	var valueList, typeList []string
+	for _, c := range s.columns {
+		value := "input." + duckdb.QuoteName(c.Name)
+		typeList = append(typeList, "typeof("+value+")")
+		// Text has a better hash than nested values: DuckDB gives [] the hash of NULL. And in a list
+		// with text, a column without values in the sample must stay text after a restart.
+		if s.typ == "" || s.typ == "VARCHAR" && height > 1 {
+			value += "::VARCHAR"
+		}
+		valueList = append(valueList, value)
+	}
+	if height == 1 {
+		return valueList[0], typeList[0]
+	}
+	return "unnest([" + strings.Join(valueList, ", ") + "])", "unnest([" + strings.Join(typeList, ", ") + "])"
+}
+
 // Query returns the query whose result AddSummary takes. Unless the input is small, all of its aggregates
 // have partial results of a fixed size. So the job is split, and needs no more memory for more records.
-//
-// The planner's time grows with the size of the query. So the expressions that all columns share are
-// written once, with COLUMNS. Column i has its value in vi, that value as a number in ni, and its hash or
-// its bit of the sketch in hi. Each field of the result has the same suffix, as in min_i.
 func (in *Input) Query() string {
-	columns := in.summarized()
-	sketch := newSketch(len(columns))
-	hash, countHashes := `hash(COLUMNS('^v(\d+)$'))`, "count(DISTINCT %s)"
-	if !in.DistinctIsExact {
-		hash, countHashes = sketch.bitOf(hash), sketch.countBits()
+	stacks, height := in.stacks()
+	level, grouping := "0", ""
+	if height > 1 {
+		level, grouping = fmt.Sprintf("unnest(range(%d))", height), " GROUP BY level"
 	}
-	var values []string
-	fields := []string{"count(*) AS records"}
-	for i, c := range columns {
-		add := func(field, expression, of string) {
-			fields = append(fields, fmt.Sprintf(expression, fmt.Sprint(of, i))+fmt.Sprintf(" AS %s_%d", field, i))
-		}
-		add("values", "count(%s)", "v")
-		add("hashes", countHashes, "h")
-		value := "input." + duckdb.QuoteName(c.Name)
-		if unorderedType.MatchString(c.Type) {
-			value += "::VARCHAR" // DuckDB gives the same hash to many nested values, such as [] and NULL
-		} else {
-			add("min", "min(%s)::VARCHAR", "v")
-			add("max", "max(%s)::VARCHAR", "v")
-			add("type", "typeof(min(%s))", "v") // a guessed type becomes wider if a late value doesn't fit
-		}
-		values = append(values, fmt.Sprintf("%s AS v%d", value, i))
-		if numberType.MatchString(c.Type) {
-			// DuckDB's stddev fails over NaN, infinity and numbers whose squares overflow.
-			values = append(values, fmt.Sprintf("if(abs(%s::DOUBLE) < 1e140, %[1]s::DOUBLE, NULL) AS n%d", value, i))
-			add("numbers", "count(%s)", "n")
-			add("mean", "avg(%s)", "n")
-			add("stddev", "stddev(%s)", "n")
-		}
+	inner, summaries := []string{level + " AS level"}, []string{}
+	for i, s := range stacks {
+		values, types := s.values(height)
+		inner = append(inner, fmt.Sprintf("%s AS v%d, %s AS t%[2]d", values, i, types))
+		summaries = append(summaries, in.summaryOf(s, fmt.Sprint("v", i), fmt.Sprint("t", i)))
 	}
-	return fmt.Sprintf(`SELECT %s FROM (SELECT *, %s AS "h\1" FROM (SELECT %s FROM input))`, strings.Join(fields, ", "), hash, strings.Join(values, ", "))
+	return fmt.Sprintf("SELECT any_value(level) AS position, count(*) AS records, [%s] AS stacks FROM (SELECT %s FROM input)%s",
+		strings.Join(summaries, ", "), strings.Join(inner, ", "), grouping)
 }
+
+// summaryOf returns the SQL for a stack's aggregates, given the columns with its values and its types.
+func (in *Input) summaryOf(s *stack, value, typ string) string {
+	distinct := "count(DISTINCT " + value + ")"
+	if !in.DistinctIsExact {
+		distinct = in.sketch().bitsOf(value)
+	}
+	extremes, moments := "min: NULL, max: NULL", "numbers: 0, mean: NULL, stddev: NULL"
+	if s.typ != "" {
+		extremes = fmt.Sprintf("min: min(%s)::VARCHAR, max: max(%[1]s)::VARCHAR", value)
+	}
+	if numberType.MatchString(s.typ) {
+		// DuckDB's stddev fails over NaN, infinity and numbers whose squares overflow.
+		number := fmt.Sprintf("CASE WHEN abs(%s::DOUBLE) < 1e140 THEN %[1]s::DOUBLE END", value)
+		moments = fmt.Sprintf("numbers: count(%s), mean: avg(%[1]s), stddev: stddev(%[1]s)", number)
+	}
+	return fmt.Sprintf(`{type: any_value(%s), values: count(%s), "distinct": %s, %s, %s}`, typ, value, distinct, extremes, moments)
+}
+
+func (in *Input) sketch() sketch { return newSketch(len(in.summarized())) }
 
 // BatchBytes returns the size of a batch for Query, given the number of slots. Each batch starts and
 // writes all sketches, so the small batches that a job usually begins with would waste most of their time.
@@ -74,40 +118,44 @@ func (in *Input) BatchBytes(slots int) int64 {
 	return min(max(in.Bytes/int64(2*slots)+1, least), most)
 }
 
-// AddSummary adds the result of Query, which is one row of JSON.
+// level is a row of the result of Query. It has the summary of one column of each stack.
+type level struct {
+	Position int
+	Records  int64
+	Stacks   []struct {
+		Summary
+		Type string
+		// Values counts the values other than NULL, and Numbers those that are part of the mean.
+		Values, Numbers int64
+	}
+}
+
+// AddSummary adds the result of Query, as JSON lines.
 func (in *Input) AddSummary(result []byte) error {
-	var row map[string]json.RawMessage
-	err := json.Unmarshal(result, &row)
-	read := func(field string, into any) {
-		if value, ok := row[field]; ok {
-			err = cmp.Or(err, json.Unmarshal(value, into))
-		}
+	stacks, _ := in.stacks()
+	for i := range in.summarized() {
+		in.Columns[i].Summary = &Summary{} // without records, there are no groups
 	}
-	read("records", &in.Records)
-	columns := in.summarized()
-	for i := range columns {
-		c, s := &columns[i], &Summary{}
-		var values, numbers int64
-		for field, into := range map[string]any{
-			"values": &values, "hashes": &s.Distinct, "min": &s.Min, "max": &s.Max, "type": &c.Type,
-			"numbers": &numbers, "mean": &s.Mean, "stddev": &s.Stddev,
-		} {
-			read(fmt.Sprintf("%s_%d", field, i), into)
+	for line := range bytes.Lines(result) {
+		var row level
+		if err := json.Unmarshal(line, &row); err != nil {
+			return fmt.Errorf("read the summary: %w", err)
 		}
-		if !in.DistinctIsExact {
-			s.Distinct = newSketch(len(columns)).estimate(s.Distinct)
+		in.Records = row.Records
+		for i, got := range row.Stacks {
+			if row.Records == 0 || row.Position >= len(stacks[i].columns) {
+				continue
+			}
+			s := got.Summary
+			if s.Nulls = row.Records - got.Values; !in.DistinctIsExact {
+				s.Distinct = min(in.sketch().estimate(s.Distinct), got.Values)
+			}
+			if got.Numbers < got.Values {
+				s.Mean, s.Stddev = nil, nil
+			}
+			c := stacks[i].columns[row.Position]
+			c.Type, c.Summary = got.Type, &s
 		}
-		if s.Nulls = in.Records - values; s.Nulls > 0 { // NULL has a hash too
-			s.Distinct--
-		}
-		s.Distinct = min(max(s.Distinct, 1), values)
-		if numbers < values {
-			s.Mean, s.Stddev = nil, nil
-		}
-		c.Summary = s
-	}
-	if err != nil {
-		return fmt.Errorf("read the summary: %w", err)
 	}
 	return nil
 }

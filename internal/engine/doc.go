@@ -26,7 +26,7 @@
 //   - Which texts does a guess take for numbers? reader/written.go.
 //   - Does the day or the month come first? orderIn in reader/order.go.
 //   - Is a guess doubtful? doubtsHeader and otherDelimiter in reader/detect_doubts.go, doubt in
-//     reader/guess.go. Its note is in planner/doubts.go.
+//     reader/guess.go. The notes: noteColumns in planner/doubts.go.
 //   - Does a value fit its type? appendValue in reader/column.go.
 //   - Are two names equal? Equal in internal/sqlname/sqlname.go.
 //   - May a query's tables be divided in this way? Check in planner/bound/check.go.

@@ -22,6 +22,7 @@ type DB struct{ instance }
 
 type instance interface {
 	Close() error
+	Abandoned() bool
 	Lock(context.Context, Options) error
 	Exec(context.Context, string) error
 	Rows(context.Context, string, ...string) ([][]string, error)

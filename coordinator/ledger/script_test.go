@@ -240,6 +240,7 @@ func (h *harness) configure(a args) {
 		}
 	}
 	h.term = 0
+	clear(h.leases) // the new ledger reuses their fences
 	h.begin(state.New())
 }
 

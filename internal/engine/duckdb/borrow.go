@@ -15,7 +15,9 @@ func Borrow(use func(*DB) error) error {
 	if err != nil {
 		return err
 	}
-	err = use(d)
+	if err = use(d); d.Abandoned() {
+		return err
+	}
 	d.Forget()
 	bindings.Disconnect(&d.conn)
 	startup.Return(d.db)

@@ -130,3 +130,13 @@ func FormatFlag(table, name, value string) string {
 	}
 	return "--" + name + " " + value
 }
+
+// ChangeNotePrefix starts a note about a column whose type or values change as it is read or written.
+const ChangeNotePrefix = `the column "`
+
+// ChangeNote returns such a note. Workers report it as the name of a counter, so a long column name is cut.
+func ChangeNote(column, change string) string {
+	const leastName = 20 // bytes
+	room := max(MaxCounterNameBytes-len(ChangeNotePrefix+`" `+change), leastName)
+	return ChangeNotePrefix + Clip(column, room) + `" ` + change
+}

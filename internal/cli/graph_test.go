@@ -193,7 +193,7 @@ stages:
 	c.want(c.ask("submit", "--wait", "--table", "sums="+sums, "--sql", "SELECT sum(n) AS n FROM input JOIN sums USING (k)", "names.csv"), 0, "n\n24.0\n")
 	c.want(c.ask("submit", "--wait", "--table", "sums="+sums, "--sql", "SELECT count(*) AS n FROM sums"), 0, "n\n3\n")
 	typed := "job:" + c.submit("--sql", "SELECT to_days(n * 5) AS i, n::HUGEINT AS h, 'a'::ENUM('b', 'a') AS e FROM input", "a.csv")
-	c.want(c.ask("submit", "--wait", "--sql", "SELECT DISTINCT typeof(i) AS i, typeof(h) AS h, typeof(e) AS e FROM input", typed), 0, "i,h,e\nINTERVAL,\"DECIMAL(38,0)\",VARCHAR\n")
+	c.want(c.ask("submit", "--wait", "--sql", "SELECT DISTINCT typeof(i) AS i, typeof(h) AS h, typeof(e) AS e FROM input", typed), 0, "i,h,e\nINTERVAL,HUGEINT,\"ENUM('b', 'a')\"\n")
 	c.want(c.ask("submit", "--wait", "--command", "cat", lines), 0, "A,B\nC\n")
 	c.want(c.ask("submit", "--command", "cat", "job:"+c.submit("--retries", "0", "--command", "false", "words.txt")), 1, "", "has no result", "failed")
 	c.want(c.ask("submit", "--command", "cat", "job:"+c.submit("--command", "cat", "words.txt", "-o", "out")), 1, "", "keeps no result")

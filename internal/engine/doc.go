@@ -55,6 +55,9 @@
 //   - Does an iteration run another round? RoundEnd in planner/rounds.go.
 //   - Does a plan match its job? Verify in planner/verify.go.
 //   - How are lines sorted for reducers, and records for partitioned files? sortBy in planner/sort.go.
+//   - In which type does a value leave DuckDB, and in which does a file store it? ExportedType in
+//     format/marks.go, storage in format/stored.go.
+//   - Which type does a folder's column have? folderType in planner/folders.go.
 //   - Which folder does a partition's value get? appendFolder in sink/partition.go.
 //   - Which type does a column get in a restart? typeFor in source/widen.go.
 //   - When does a window close? Watermark in stream/clock/clock.go.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -103,13 +102,9 @@ func copyFormat(header *pb.ResultHeader) string {
 	return ""
 }
 
-// arrowOnly matches the names of column types that Parquet can't preserve, such as INTERVAL and
-// fixed-length arrays.
-var arrowOnly = regexp.MustCompile(`INTERVAL|TIME_NS|TIMESTAMP_M?S|\[\d`)
-
-// fitsParquet reports whether the columns are known, and Parquet preserves all of their types.
+// fitsParquet reports whether the columns are known, and have no intervals, of which Parquet holds only some.
 func fitsParquet(columns []*pb.Column) bool {
 	return len(columns) > 0 && !slices.ContainsFunc(columns, func(c *pb.Column) bool {
-		return c.GetType() == "" || arrowOnly.MatchString(c.GetType())
+		return c.GetType() == "" || strings.Contains(c.GetType(), "INTERVAL")
 	})
 }

@@ -147,6 +147,7 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 		r.summary.Explanation, err = r.client.Explain(calls, job.GetId())
 		return err
 	}
+	r.noteChanges(job)
 	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()
 	if late := job.GetStats().GetCounters().GetCustom()["late"]; late > 0 && dropsLate {
 		r.notef("%s dropped; --late keeps windows open longer, and --keep-late sets such records aside",

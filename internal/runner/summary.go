@@ -2,14 +2,18 @@ package runner
 
 import (
 	"io/fs"
+	"maps"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/runner/output"
 )
 
 // summarize adds an ended job's wall time and the location of its result to r.summary.
@@ -37,4 +41,22 @@ func countResultFiles(folder string) (files int64) {
 		return 0
 	}
 	return files
+}
+
+// noteChanges emits the notes about columns that the output's format has changed. Workers report theirs as
+// counters. CSV on standard output gets none, because it is the default in a pipe.
+func (r *run) noteChanges(job *pb.Job) {
+	if !isDone(job) || r.summary.GetOutput() == nil && r.Output != nil && r.Output.Format == output.CSV {
+		return
+	}
+	notes := slices.Collect(maps.Keys(job.GetStats().GetCounters().GetCustom()))
+	if r.Output != nil {
+		notes = append(notes, r.Output.Notes()...)
+	}
+	slices.Sort(notes)
+	for _, note := range slices.Compact(notes) {
+		if strings.HasPrefix(note, api.ChangeNotePrefix) {
+			r.notef("%s", note)
+		}
+	}
 }

@@ -19,7 +19,7 @@ func Summary(summary *pb.Summary) string {
 	for _, note := range job.GetNotes() {
 		if strings.HasPrefix(note, api.RestartNotePrefix) {
 			fmt.Fprintf(&b, "millrace: the job %s\n", Plain(note))
-		} else if strings.HasPrefix(note, api.SkipNotePrefix) || strings.HasPrefix(note, api.GuessNotePrefix) || strings.HasPrefix(note, api.UniteNotePrefix) {
+		} else if strings.HasPrefix(note, api.SkipNotePrefix) || strings.HasPrefix(note, api.GuessNotePrefix) || strings.HasPrefix(note, api.UniteNotePrefix) || strings.HasPrefix(note, api.ChangeNotePrefix) {
 			fmt.Fprintln(&b, Plain(note))
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"unsafe"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/bitutil"
 	"github.com/apache/arrow-go/v18/arrow/cdata"
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
@@ -37,19 +38,14 @@ func (r *Result) importSchema() (*arrow.Schema, error) {
 	if err := takeError(failure); err != nil {
 		return nil, err
 	}
-	found, err := cdata.ImportCArrowSchema(&schema)
-	if err != nil {
-		return nil, err
-	}
-	fields := found.Fields()
-	for i := range fields {
-		fields[i] = typed(fields[i], bindings.ColumnLogicalType(&r.result, bindings.IdxT(i)))
-	}
-	return arrow.NewSchema(fields, nil), nil
+	return cdata.ImportCArrowSchema(&schema)
 }
 
 // importChunk converts a chunk to a batch, which the caller releases.
 func (r *Result) importChunk(chunk bindings.DataChunk) (arrow.RecordBatch, error) {
+	if err := checkIntervals(chunk, r.schema); err != nil {
+		return nil, err
+	}
 	var out cdata.CArrowArray
 	failure := C.duckdb_data_chunk_to_arrow(r.options.Ptr, chunk.Ptr, (*C.struct_ArrowArray)(unsafe.Pointer(&out)))
 	if err := takeError(failure); err != nil {
@@ -59,7 +55,28 @@ func (r *Result) importChunk(chunk bindings.DataChunk) (arrow.RecordBatch, error
 	if err != nil {
 		return nil, fmt.Errorf("take DuckDB's records: %w", err)
 	}
+	for _, column := range batch.Columns() {
+		clearNullIndices(column.Data())
+	}
 	return batch, nil
+}
+
+// clearNullIndices zeroes the dictionary indices of an ENUM's NULLs, at any depth. DuckDB leaves any bytes there,
+// and Polars refuses an index outside the dictionary.
+func clearNullIndices(d arrow.ArrayData) {
+	for _, child := range d.Children() {
+		clearNullIndices(child)
+	}
+	t, ok := d.DataType().(*arrow.DictionaryType)
+	if !ok || d.NullN() == 0 || d.Len() == 0 {
+		return
+	}
+	valid, indices := d.Buffers()[0].Bytes(), d.Buffers()[1].Bytes()
+	for i := d.Offset(); i < d.Offset()+d.Len(); i++ {
+		if bitutil.BitIsNotSet(valid, i) {
+			clear(indices[i*t.Bytes():][:t.Bytes()])
+		}
+	}
 }
 
 // takeError converts and frees the error data of a DuckDB function; nil if it has succeeded. Exceptions

@@ -37,6 +37,7 @@ type instance interface {
 
 // Result is the answer to a query.
 type Result interface {
+	Mark([]*pb.Column)
 	Schema() *arrow.Schema
 	Records() processor.Records
 	Close()

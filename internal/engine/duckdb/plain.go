@@ -20,6 +20,9 @@ import (
 // maxDecimalDigits is the precision of DuckDB's widest decimals.
 const maxDecimalDigits = 38
 
+// jsonType is the Arrow metadata by which DuckDB recognizes JSON text.
+var jsonType = arrow.NewMetadata([]string{"ARROW:extension:name", "ARROW:extension:metadata"}, []string{"arrow.json", ""})
+
 // plainType returns the type to which plain converts values.
 func plainType(t arrow.DataType) arrow.DataType {
 	switch t := t.(type) {
@@ -39,6 +42,7 @@ func plainType(t arrow.DataType) arrow.DataType {
 		if t.Precision <= maxDecimalDigits {
 			return &arrow.Decimal128Type{Precision: t.Precision, Scale: t.Scale}
 		}
+		return arrow.PrimitiveTypes.Float64
 	case *arrow.MapType:
 		return arrow.MapOfFields(plainField(t.KeyField()), plainField(t.ItemField()))
 	case *arrow.FixedSizeListType:
@@ -63,10 +67,10 @@ func plainType(t arrow.DataType) arrow.DataType {
 
 func plainField(f arrow.Field) arrow.Field {
 	f.Type = plainType(f.Type)
-	if f.Metadata.Equal(reader.JSONText) {
+	if f.Metadata.Equal(reader.JSONText) && f.Type.ID() == arrow.STRING {
 		f.Metadata = jsonType
 	}
-	return f
+	return format.BareGeometry(f) // DuckDB can look a coordinate system up only within a query
 }
 
 func plainFields(t arrow.NestedType) []arrow.Field {

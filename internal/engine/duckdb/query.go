@@ -10,6 +10,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	bindings "github.com/duckdb/duckdb-go-bindings"
 
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -97,6 +99,9 @@ func (d *DB) prepare(query string, keep bool) (*statement, error) {
 
 // Schema returns the schema of the answer.
 func (r *Result) Schema() *arrow.Schema { return r.schema }
+
+// Mark gives the answer's fields the marks of its columns' types, for those that Arrow lacks.
+func (r *Result) Mark(columns []*pb.Column) { r.schema = format.Marked(r.schema, columns) }
 
 // Records streams the answer. It can be ranged over once.
 func (r *Result) Records() processor.Records {

@@ -166,7 +166,7 @@ func checkStream(t *testing.T, db *DB, kind streamed, query string) {
 func TestUnreadableColumns(t *testing.T) {
 	db := open(t)
 	for _, kind := range []arrow.DataType{
-		&arrow.Decimal256Type{Precision: 50}, &arrow.Decimal128Type{Precision: 9, Scale: -1}, arrow.ListOf(arrow.StructOf()),
+		&arrow.Decimal128Type{Precision: 9, Scale: -1}, arrow.ListOf(arrow.StructOf()),
 		arrow.DenseUnionOf([]arrow.Field{{Name: "a", Type: arrow.PrimitiveTypes.Int64}}, []arrow.UnionTypeCode{0}),
 	} {
 		batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: "good", Type: arrow.Null}, {Name: "bad", Type: kind}}, nil),

@@ -3,6 +3,8 @@ package format
 import (
 	"context"
 	"encoding/binary"
+	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -10,6 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
 	"github.com/apache/arrow-go/v18/arrow/compute"
+	"github.com/apache/arrow-go/v18/arrow/extensions"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/sqlname"
@@ -34,11 +37,23 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 		if interval := intervals(col); interval != nil {
 			return mapRows(col, to, interval), nil
 		}
-	case *arrow.ListType, *arrow.MapType:
+	case *arrow.FixedSizeBinaryType:
+		if interval := intervals(col); interval != nil && t.ByteWidth == parquetInterval {
+			return castToParquetIntervals(col, interval)
+		}
+	case *extensions.UUIDType, *extensions.JSONType:
+		if c, ok := col.(*array.String); ok {
+			return castToExtension(c, to.(arrow.ExtensionType))
+		}
+	case *arrow.BooleanType:
+		if c, ok := col.(*extensions.Bool8Array); ok {
+			return mapRows(c, to, c.Value), nil
+		}
+	case *arrow.ListType, *arrow.MapType, *arrow.LargeListType, *arrow.FixedSizeListType:
 		if fixed, ok := col.(*array.FixedSizeList); ok && to.ID() == arrow.LIST {
 			return castFixed(ctx, fixed, to.(*arrow.ListType))
 		}
-		if col.DataType().ID() == to.ID() {
+		if col.DataType().ID() == to.ID() && fixedSize(col.DataType()) == fixedSize(to) {
 			return castNested(ctx, col, t.(arrow.NestedType))
 		}
 	case *arrow.StructType:
@@ -49,13 +64,50 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 	return compute.CastToType(ctx, col, to)
 }
 
-// castTimes rounds down to a coarser unit.
-func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType) (arrow.Array, error) {
-	ticks := arrow.Timestamp(to.Unit.Multiplier() / c.DataType().(*arrow.TimestampType).Unit.Multiplier())
-	if ticks <= 1 {
+// fixedSize returns the length of an array type; 0 for other types.
+func fixedSize(t arrow.DataType) int32 {
+	if fixed, ok := t.(*arrow.FixedSizeListType); ok {
+		return fixed.Len()
+	}
+	return 0
+}
+
+// castToExtension converts the text of UUIDs or of JSON.
+func castToExtension(c *array.String, to arrow.ExtensionType) (arrow.Array, error) {
+	if to.StorageType().ID() == arrow.STRING {
+		return array.NewExtensionArrayWithStorage(to, c), nil
+	}
+	b := extensions.NewUUIDBuilder(memory.DefaultAllocator)
+	defer b.Release()
+	for i := range c.Len() {
+		if c.IsNull(i) {
+			b.AppendNull()
+		} else if err := b.AppendValueFromString(c.Value(i)); err != nil {
+			return nil, err
+		}
+	}
+	return b.NewArray(), nil
+}
+
+// castTimes rounds down to a coarser unit. DuckDB's infinite values stay infinite.
+func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType) (_ arrow.Array, err error) {
+	from, wanted := c.DataType().(*arrow.TimestampType).Unit.Multiplier(), to.Unit.Multiplier()
+	if from == wanted {
 		return compute.CastToType(ctx, c, to)
 	}
-	return mapRows(c, to, func(i int) arrow.Timestamp { return (c.Value(i) - (c.Value(i)%ticks+ticks)%ticks) / ticks }), nil
+	ticks := arrow.Timestamp(max(from, wanted) / min(from, wanted))
+	converted := mapRows(c, to, func(i int) arrow.Timestamp {
+		switch v := c.Value(i); {
+		case v == math.MaxInt64 || v == -math.MaxInt64:
+			return v
+		case from < wanted:
+			return (v - (v%ticks+ticks)%ticks) / ticks
+		case v*ticks/ticks != v:
+			err = fmt.Errorf("the timestamp %s is out of the range of %s", times(c)(nil, i), TypeName(to))
+		}
+		return c.Value(i) * ticks
+	})
+	return converted, err
 }
 
 // parquetInterval is how many bytes an interval has in Parquet: months, days and
@@ -73,6 +125,10 @@ func intervals(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
 			part := func(n int) uint32 { return binary.LittleEndian.Uint32(c.Value(i)[4*n:]) }
 			return arrow.MonthDayNanoInterval{Months: int32(part(0)), Days: int32(part(1)), Nanoseconds: int64(part(2)) * 1e6}
 		}
+	case *array.MonthDayNanoInterval:
+		return c.Value
+	case *array.MonthInterval:
+		return func(i int) arrow.MonthDayNanoInterval { return arrow.MonthDayNanoInterval{Months: int32(c.Value(i))} }
 	case *array.Duration:
 		tick := int64(c.DataType().(*arrow.DurationType).Unit.Multiplier())
 		day := int64(24*time.Hour) / tick
@@ -85,6 +141,26 @@ func intervals(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
 		}
 	}
 	return nil
+}
+
+// castToParquetIntervals fails for an interval that Parquet can't hold.
+func castToParquetIntervals(col arrow.Array, interval func(row int) arrow.MonthDayNanoInterval) (_ arrow.Array, err error) {
+	var stored []byte
+	converted := mapRows(col, intervalBin, func(i int) []byte {
+		v := interval(i)
+		millis := v.Nanoseconds / 1e6
+		fits := min(int64(v.Months), int64(v.Days), millis) >= 0 && millis <= math.MaxUint32 && v.Nanoseconds%1e6 == 0
+		if !fits && err == nil {
+			err = fmt.Errorf("it has the interval %s, but Parquet's intervals are positive, with whole milliseconds and at most 1193 hours: "+
+				"cast it to VARCHAR, or write its seconds with epoch()", times(col)(nil, i))
+		}
+		stored = stored[:0]
+		for _, part := range [...]uint32{uint32(v.Months), uint32(v.Days), uint32(millis)} {
+			stored = binary.LittleEndian.AppendUint32(stored, part)
+		}
+		return stored
+	})
+	return converted, err
 }
 
 // mapRows makes a column of another type from the value of each row. NULL stays NULL.
@@ -156,4 +232,21 @@ func castNested(ctx context.Context, col arrow.Array, to arrow.NestedType) (arro
 	data := array.NewData(to, from.Len(), from.Buffers(), parts, from.NullN(), from.Offset())
 	defer data.Release()
 	return array.MakeFromData(data), nil
+}
+
+// textColumn converts a column to text.
+func textColumn(col arrow.Array) arrow.Array {
+	b := array.NewStringBuilder(memory.DefaultAllocator)
+	defer b.Release()
+	value := text(col, plain)
+	var buf []byte
+	for i := range col.Len() {
+		if isNull(col, i) {
+			b.AppendNull()
+			continue
+		}
+		buf = value(buf[:0], i)
+		b.BinaryBuilder.Append(buf)
+	}
+	return b.NewArray()
 }

@@ -48,7 +48,7 @@ func SchemaOf(columns []*pb.Column) *arrow.Schema {
 	for i, c := range columns {
 		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.TypeOf(c.GetType()), Nullable: true}
 	}
-	return arrow.NewSchema(fields, nil)
+	return Marked(arrow.NewSchema(fields, nil), columns)
 }
 
 func widened[From int8 | int16 | int32 | int64 | uint8 | uint16 | uint32 | float32 | float64, To int64 | float64](col arrow.Array) func(int) To {

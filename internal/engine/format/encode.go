@@ -9,6 +9,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
@@ -34,19 +35,29 @@ type EncoderOptions struct {
 	Threads int
 	// Parquet has the compression and the size of row groups; nil for the defaults.
 	Parquet *pb.ParquetOptions
+	// Note gets an api.ChangeNote for each column whose type or values change; may be nil. It may get a
+	// note several times.
+	Note func(note string)
 }
 
-// OptionsOf returns the options of a step.
-func OptionsOf(step *pb.EncodeStep) EncoderOptions {
-	return EncoderOptions{Header: step.GetHeader(), Parquet: step.GetParquet()}
+// OptionsOf returns the options of a step. Its notes reach the client as the names of counters.
+func OptionsOf(step *pb.EncodeStep, a *processor.Attempt) EncoderOptions {
+	return EncoderOptions{Header: step.GetHeader(), Parquet: step.GetParquet(), Note: func(note string) { a.Count(note, 1) }}
+}
+
+func (o EncoderOptions) note(column, change string) {
+	if o.Note != nil {
+		o.Note(api.ChangeNote(column, change))
+	}
 }
 
 // NewEncoder makes an encoder for records of one schema: CSV, JSON lines, PARQUET, ARROW or LINES
 // (with tabs between columns).
 //
 // Values are written as DuckDB writes them. NULL is an empty field in CSV and lines. In JSON, NaN
-// and the infinities are null, and times, bytes and the keys of maps are strings. An empty schema
-// gives empty CSV, and one column in Parquet and Arrow, because DuckDB reads no file without any.
+// and the infinities are null, and times, bytes and the keys of maps are strings. For Parquet and Arrow,
+// storage decides the types. An empty schema gives empty CSV, and one column in Parquet and Arrow,
+// because DuckDB reads no file without any.
 func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
 	if schema.NumFields() == 0 && (f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW) {
 		e, err := NewEncoder(f, w, SchemaOf([]*pb.Column{{Name: "json", Type: "JSON"}}), o)
@@ -54,18 +65,29 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 	}
 	switch f {
 	case pb.Format_FORMAT_CSV:
-		return newCSVEncoder(w, schema, o), nil
+		return notingEncoder{newCSVEncoder(w, schema, o), o, hasEmptyText, noteEmpty}, nil
 	case pb.Format_FORMAT_JSON:
-		return &rowEncoder{w: w, style: asJSON, row: jsonRow(schema)}, nil
-	case pb.Format_FORMAT_LINES:
-		return &rowEncoder{w: w, row: lineRow}, nil
-	case pb.Format_FORMAT_PARQUET:
-		return newParquetEncoder(w, schema, o), nil
-	case pb.Format_FORMAT_ARROW:
-		if o.ArrowFile {
-			return ipc.NewFileWriter(w, ipc.WithSchema(schema))
+		for _, field := range schema.Fields() {
+			if AnyField(field, func(f arrow.Field) bool { return slices.Contains(lostTypes, kindOf(reader.MarkOf(f))) }) {
+				o.note(field.Name, noteText)
+			}
 		}
-		return ipc.NewWriter(w, ipc.WithSchema(schema)), nil
+		return notingEncoder{&rowEncoder{w: w, style: asJSON, row: jsonRow(schema)}, o, hasNonFinite, noteNaN}, nil
+	case pb.Format_FORMAT_LINES:
+		if schema.NumFields() == 1 { // the column is the text itself
+			return &rowEncoder{w: w, row: lineRow}, nil
+		}
+		return notingEncoder{&rowEncoder{w: w, row: lineRow}, o, hasBreaks, noteBreaks}, nil
+	case pb.Format_FORMAT_PARQUET:
+		schema = storedSchema(schema, f, o)
+		e, err := newParquetEncoder(w, schema, o)
+		return storingEncoder{e, schema}, err
+	case pb.Format_FORMAT_ARROW:
+		if schema = storedSchema(schema, f, o); !o.ArrowFile {
+			return storingEncoder{ipc.NewWriter(w, ipc.WithSchema(schema)), schema}, nil
+		}
+		e, err := ipc.NewFileWriter(w, ipc.WithSchema(schema))
+		return storingEncoder{e, schema}, err
 	}
 	return nil, processor.Fatal("records can't be written as %s", f)
 }
@@ -91,7 +113,7 @@ type column struct {
 func columnsOf(batch arrow.RecordBatch, s style) []column {
 	columns := make([]column, batch.NumCols())
 	for k, col := range batch.Columns() {
-		columns[k] = column{values: col, text: text(col, s.of(batch.Schema().Field(k))), nulls: col.NullN() > 0 || col.DataType().ID() == arrow.NULL, quotes: mayNeedQuotes(col.DataType())}
+		columns[k] = column{values: col, text: fieldText(col, batch.Schema().Field(k), s), nulls: col.NullN() > 0 || col.DataType().ID() == arrow.NULL, quotes: mayNeedQuotes(col.DataType())}
 	}
 	return columns
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/csv"
 	"encoding/json"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -199,7 +200,9 @@ func TestLineEncoder(t *testing.T) {
 }
 
 func TestParquetEncoder(t *testing.T) {
-	batch := twoRows(cells())
+	// Arrow's reader gives intervals as bytes. The round trips of package cli check them.
+	all := slices.DeleteFunc(cells(), func(c cell) bool { return TypeName(c.t) == "INTERVAL" })
+	batch := twoRows(all)
 	data := encodedAs(t, pb.Format_FORMAT_PARQUET, EncoderOptions{}, batch, batch)
 	pf, err := file.NewParquetReader(bytes.NewReader([]byte(data)))
 	if err != nil {
@@ -213,7 +216,7 @@ func TestParquetEncoder(t *testing.T) {
 	if err != nil || table.NumRows() != 4 || pf.NumRowGroups() != 1 {
 		t.Fatalf("%d rows in %d groups, %v", table.NumRows(), pf.NumRowGroups(), err)
 	}
-	for k, want := range cells() {
+	for k, want := range all {
 		col := table.Column(k).Data().Chunk(0)
 		if got := string(text(col, plain)(nil, 0)); got != want.text || col.IsNull(0) || !col.IsNull(1) {
 			t.Errorf("%v: got %q, want %q", want.t, got, want.text)

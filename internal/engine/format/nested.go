@@ -32,7 +32,7 @@ func nested(col arrow.Array, s style) appender {
 
 // item makes the appender of values inside others. It also writes NULL, and quotes text if needed.
 func item(col arrow.Array, f arrow.Field, s style) appender {
-	inner, null, quote := text(col, s.of(f)), "NULL", s == plain && isText(col.DataType())
+	inner, null, quote := fieldText(col, f, s), "NULL", s == plain && isText(col.DataType())
 	if s == asJSON {
 		null = "null"
 	}

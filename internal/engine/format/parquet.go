@@ -3,10 +3,10 @@ package format
 import (
 	"bytes"
 	"cmp"
-	"context"
 	"encoding/binary"
 	"errors"
 	"io"
+	"slices"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -17,9 +17,11 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+	"github.com/apache/arrow-go/v18/parquet/schema"
 	"github.com/klauspost/compress/s2"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -68,14 +70,14 @@ func init() {
 // parquetMagic begins and ends a Parquet file.
 const parquetMagic = "PAR1"
 
-// parquetEncoder writes a Parquet file. Types that Parquet lacks, such as intervals, become text.
+// parquetEncoder writes a Parquet file. Its records have the types that storage chooses.
 //
 // Arrow's writer has one thread. To use several, each row group is encoded as a file of its own
 // in memory, and these files are joined.
 type parquetEncoder struct {
 	w        io.Writer
 	schema   *arrow.Schema
-	asText   []bool
+	leaves   [][]*schema.Column // the Parquet columns of each field
 	threads  int
 	codec    compress.Compression
 	maxRows  int64  // of a row group
@@ -89,25 +91,27 @@ type parquetEncoder struct {
 	written  int64                  // bytes
 }
 
-func newParquetEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *parquetEncoder {
+func newParquetEncoder(w io.Writer, stored *arrow.Schema, o EncoderOptions) (*parquetEncoder, error) {
+	if geo, own := geoMetadata(stored), stored.Metadata(); geo != "" && own.FindKey("geo") < 0 {
+		stored = arrow.NewSchema(stored.Fields(), new(arrow.NewMetadata(append([]string{"geo"}, own.Keys()...), append([]string{geo}, own.Values()...))))
+	}
 	e := &parquetEncoder{
-		w: w, asText: make([]bool, schema.NumFields()), threads: o.Threads,
+		w: w, schema: stored, leaves: make([][]*schema.Column, stored.NumFields()), threads: o.Threads,
 		codec: codecs[o.Parquet.GetCompression()], maxRows: rowGroupRows, maxBytes: rowGroupBytes,
 	}
 	if rows := int64(o.Parquet.GetRowGroupSize()); rows > 0 {
 		e.maxRows, e.maxBytes = rows, largestRowGroup
 		e.threads = min(e.threads, int(8*rowGroupRows/rows)) // each holds a row group in memory
 	}
-	fields := schema.Fields()
-	for k, name := range Distinct(schema) {
-		fields[k].Name = name
-		if e.asText[k] = !parquetHas(fields[k].Type); e.asText[k] {
-			fields[k].Type = arrow.BinaryTypes.String
-		}
-		fields[k].Type = withLists(fields[k].Type)
+	described, err := pqarrow.ToParquet(stored, nil, pqarrow.DefaultWriterProps())
+	if err != nil {
+		return nil, err
 	}
-	e.schema = arrow.NewSchema(fields, nil)
-	return e
+	for i := range described.NumColumns() {
+		k := described.Root().FieldIndexByField(described.ColumnRoot(i))
+		e.leaves[k] = append(e.leaves[k], described.Column(i))
+	}
+	return e, nil
 }
 
 // Write adds the rows of batch to the next row group.
@@ -115,27 +119,16 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 	if batch.NumRows() == 0 {
 		return nil
 	}
-	columns := make([]arrow.Array, batch.NumCols())
-	for k, col := range batch.Columns() {
-		if e.asText[k] {
-			columns[k] = textColumn(col)
-		} else if columns[k], err = Cast(context.Background(), col, e.schema.Field(k).Type); err != nil {
-			return err
-		}
-		defer columns[k].Release()
-	}
-	stored := array.NewRecordBatch(e.schema, columns, batch.NumRows())
-	defer stored.Release()
 	rowBytes := uint64(0)
-	for _, col := range columns {
+	for _, col := range batch.Columns() {
 		rowBytes += max(col.Data().SizeInBytes(), 1<<10)/uint64(col.Len()) + 1 // small arrays cost more than their data
 	}
-	for from := int64(0); from < stored.NumRows() && err == nil; {
+	for from := int64(0); from < batch.NumRows() && err == nil; {
 		if e.rows == e.maxRows || e.bytes > e.maxBytes {
 			e.startRowGroup()
 		}
-		rows := min(stored.NumRows()-from, e.maxRows-e.rows)
-		e.batches = append(e.batches, stored.NewSlice(from, from+rows))
+		rows := min(batch.NumRows()-from, e.maxRows-e.rows)
+		e.batches = append(e.batches, batch.NewSlice(from, from+rows))
 		e.rows, e.bytes, from = e.rows+rows, e.bytes+uint64(rows)*rowBytes, from+rows
 		err = e.drain(e.threads)
 	}
@@ -175,8 +168,7 @@ var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
 // encodeRowGroup returns a whole Parquet file with the batches, and releases them.
 func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*bytes.Buffer, error) {
-	schema := e.schema
-	table := array.NewTableFromRecords(schema, batches)
+	table := array.NewTableFromRecords(e.schema, batches)
 	defer table.Release()
 	for _, batch := range batches {
 		batch.Release()
@@ -185,16 +177,21 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*bytes.Buf
 		parquet.WithCompression(e.codec), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
 		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy("millrace"),
 	}
-	columns := make([]*arrow.Chunked, schema.NumFields())
-	for k, field := range schema.Fields() {
+	columns := make([]*arrow.Chunked, e.schema.NumFields())
+	for k, field := range e.schema.Fields() {
 		if columns[k] = table.Column(k).Data(); field.Type.ID() == arrow.STRING {
 			var ok bool
 			columns[k], ok = withDictionary(columns[k])
 			properties = append(properties, parquet.WithDictionaryFor(field.Name, ok))
 		}
+		if !hasOrder(field, columns[k]) {
+			for _, leaf := range e.leaves[k] {
+				properties = append(properties, parquet.WithStatsFor(leaf.Path(), false))
+			}
+		}
 	}
 	out := spareFiles.Get().(*bytes.Buffer)
-	w, err := pqarrow.NewFileWriter(schema, out, parquet.NewWriterProperties(properties...), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
+	w, err := pqarrow.NewFileWriter(e.schema, out, parquet.NewWriterProperties(properties...), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
 	if err == nil && table.NumRows() > 0 {
 		err = w.NewRowGroupChecked()
 		for k := 0; k < len(columns) && err == nil; k++ {
@@ -206,6 +203,40 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*bytes.Buf
 	}
 	return out, w.Close()
 }
+
+// hasOrder reports whether a minimum and a maximum describe a column. They leave NaN out, so readers would
+// skip its rows. Intervals have no order in Parquet.
+func hasOrder(field arrow.Field, column *arrow.Chunked) bool {
+	return !AnyField(field, isInterval) && !slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, hasNaN) })
+}
+
+func isInterval(f arrow.Field) bool {
+	return reader.MarkOf(f) == "INTERVAL" && arrow.TypeEqual(f.Type, intervalBin)
+}
+
+// annotateIntervals gives intervals their type in the footer, which Arrow's writer can't do.
+func (e *parquetEncoder) annotateIntervals() {
+	var intervals []bool // for each leaf with the size of an interval
+	for _, field := range e.schema.Fields() {
+		AnyField(field, func(f arrow.Field) bool {
+			if arrow.TypeEqual(f.Type, intervalBin) {
+				intervals = append(intervals, isInterval(f))
+			}
+			return false
+		})
+	}
+	for _, element := range e.footer.FileMetaData.Schema {
+		if element.GetTypeLength() == parquetInterval && element.LogicalType == nil && len(intervals) > 0 {
+			if intervals[0] {
+				setEnum(&element.ConvertedType, schema.ConvertedTypes.Interval)
+			}
+			intervals = intervals[1:]
+		}
+	}
+}
+
+// setEnum sets a field whose type is internal to Arrow's library.
+func setEnum[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(value)) }
 
 // withDictionary encodes a text column with a dictionary. It returns the column and false if that is
 // empty or too large. Arrow's writer could find the dictionary, but allocates memory for each row.
@@ -284,6 +315,7 @@ func (e *parquetEncoder) Close() error {
 	if err := e.drain(0); err != nil {
 		return err
 	}
+	e.annotateIntervals()
 	var footer bytes.Buffer
 	size, err := e.footer.WriteTo(&footer, nil)
 	_, failed := e.w.Write(append(binary.LittleEndian.AppendUint32(footer.Bytes(), uint32(size)), parquetMagic...))
@@ -297,67 +329,11 @@ func ParquetFloats(in parquet.ReaderAtSeeker) (names []string) {
 	if err != nil {
 		return nil
 	}
-	schema := f.MetaData().Schema
-	for k := range schema.NumColumns() {
-		c := schema.Column(k)
+	for k := range f.MetaData().Schema.NumColumns() {
+		c := f.MetaData().Schema.Column(k)
 		if t := c.PhysicalType(); len(c.ColumnPath()) == 1 && (t == parquet.Types.Float || t == parquet.Types.Double) {
 			names = append(names, sqlname.Fold(c.Name()))
 		}
 	}
 	return names
-}
-
-// parquetHas reports whether a type can be written to Parquet.
-func parquetHas(t arrow.DataType) bool {
-	switch t := t.(type) {
-	case *arrow.MonthIntervalType, *arrow.DayTimeIntervalType, *arrow.MonthDayNanoIntervalType, *arrow.DurationType,
-		*arrow.Decimal256Type, *arrow.RunEndEncodedType, arrow.UnionType, *arrow.NullType, *arrow.StringViewType, *arrow.BinaryViewType:
-		return false
-	case arrow.NestedType:
-		for _, f := range t.Fields() {
-			if !parquetHas(f.Type) {
-				return false
-			}
-		}
-		return t.NumFields() > 0
-	case *arrow.DictionaryType:
-		return parquetHas(t.ValueType)
-	}
-	return true
-}
-
-// withLists replaces the fixed-size arrays in a type with lists. The writer can't write a NULL array.
-func withLists(t arrow.DataType) arrow.DataType {
-	switch t := t.(type) {
-	case *arrow.FixedSizeListType:
-		return arrow.ListOf(withLists(t.Elem()))
-	case *arrow.ListType:
-		field := t.ElemField()
-		field.Type = withLists(field.Type)
-		return arrow.ListOfField(field)
-	case *arrow.StructType:
-		fields := t.Fields()
-		for i := range fields {
-			fields[i].Type = withLists(fields[i].Type)
-		}
-		return arrow.StructOf(fields...)
-	}
-	return t
-}
-
-// textColumn converts a column to text.
-func textColumn(col arrow.Array) arrow.Array {
-	b := array.NewStringBuilder(memory.DefaultAllocator)
-	defer b.Release()
-	value := text(col, plain)
-	var buf []byte
-	for i := range col.Len() {
-		if isNull(col, i) {
-			b.AppendNull()
-			continue
-		}
-		buf = value(buf[:0], i)
-		b.BinaryBuilder.Append(buf)
-	}
-	return b.NewArray()
 }

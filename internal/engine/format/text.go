@@ -16,7 +16,7 @@ import (
 func NewEncodeStep(step *pb.EncodeStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		if !passesAsText(in, step.GetFormat()) || in.Format == step.GetFormat() {
-			return Encode(ctx, a, in, step.GetFormat(), OptionsOf(step), out)
+			return Encode(ctx, a, in, step.GetFormat(), OptionsOf(step, a), out)
 		}
 		unfinished, err := copyText(ctx, a, in, step.GetFormat(), false, out)
 		if unfinished && err == nil { // the lines of another batch may follow

@@ -24,7 +24,15 @@ var typeNames = map[arrow.Type]string{
 }
 
 // TypeName is DuckDB's name of an Arrow type.
-func TypeName(t arrow.DataType) string {
+func TypeName(t arrow.DataType) string { return typeName(t, unmarkedType) }
+
+func unmarkedType(f arrow.Field) string { return TypeName(f.Type) }
+
+// opaqueTypes are DuckDB's names of the extension types that it exports with arrow_lossless_conversion.
+var opaqueTypes = map[string]string{"hugeint": "HUGEINT", "uhugeint": "UHUGEINT", "bignum": "BIGNUM", "bit": "BIT", "time_tz": "TIME WITH TIME ZONE"}
+
+// typeName calls inner for the types of the fields in a nested type.
+func typeName(t arrow.DataType, inner func(arrow.Field) string) string {
 	switch t := t.(type) {
 	case *arrow.TimestampType:
 		if t.TimeZone != "" {
@@ -37,26 +45,35 @@ func TypeName(t arrow.DataType) string {
 		}
 		return "TIME"
 	case arrow.DecimalType:
-		if t.GetPrecision() > 38 {
+		if t.GetPrecision() > maxDecimalDigits {
 			return "DOUBLE"
 		}
 		return fmt.Sprintf("DECIMAL(%d,%d)", t.GetPrecision(), t.GetScale())
 	case *arrow.DictionaryType:
 		return TypeName(t.ValueType)
 	case *arrow.MapType:
-		return fmt.Sprintf("MAP(%s, %s)", TypeName(t.KeyType()), TypeName(t.ItemType()))
+		return fmt.Sprintf("MAP(%s, %s)", inner(t.KeyField()), inner(t.ItemField()))
 	case *arrow.FixedSizeListType:
-		return fmt.Sprintf("%s[%d]", TypeName(t.Elem()), t.Len())
+		return fmt.Sprintf("%s[%d]", inner(t.ElemField()), t.Len())
 	case arrow.ListLikeType:
-		return TypeName(t.Elem()) + "[]"
+		return inner(t.ElemField()) + "[]"
 	case *arrow.StructType:
-		return "STRUCT" + fieldList(t.Fields())
+		return "STRUCT" + typeList(t.Fields(), inner)
 	case *arrow.RunEndEncodedType:
 		return TypeName(t.Encoded())
 	case arrow.UnionType:
-		return "UNION" + fieldList(t.Fields())
+		return "UNION" + typeList(t.Fields(), inner)
 	case *extensions.UUIDType:
 		return "UUID"
+	case *extensions.JSONType:
+		return "JSON"
+	case *extensions.Bool8Type:
+		return "BOOLEAN"
+	case *extensions.OpaqueType:
+		if name, ok := opaqueTypes[t.TypeName]; ok && t.VendorName == "DuckDB" {
+			return name
+		}
+		return TypeName(t.StorageType())
 	case arrow.ExtensionType:
 		return TypeName(t.StorageType())
 	}
@@ -66,10 +83,12 @@ func TypeName(t arrow.DataType) string {
 	return strings.ToUpper(t.Name())
 }
 
-func fieldList(fields []arrow.Field) string {
+func fieldList(fields []arrow.Field) string { return typeList(fields, unmarkedType) }
+
+func typeList(fields []arrow.Field, typeOf func(arrow.Field) string) string {
 	parts := make([]string, len(fields))
 	for i, f := range fields {
-		parts[i] = `"` + strings.ReplaceAll(f.Name, `"`, `""`) + `" ` + TypeName(f.Type)
+		parts[i] = `"` + strings.ReplaceAll(f.Name, `"`, `""`) + `" ` + typeOf(f)
 	}
 	return "(" + strings.Join(parts, ", ") + ")"
 }

@@ -25,12 +25,20 @@ const (
 	rawJSON              // for strings that are JSON already
 )
 
-// of returns the style for a field's values.
-func (s style) of(f arrow.Field) style {
-	if s == asJSON && f.Metadata.Equal(reader.JSONText) {
-		return rawJSON
+// fieldText makes the appender of a field's values. Unlike text, it knows the types that Arrow lacks.
+func fieldText(col arrow.Array, f arrow.Field, s style) appender {
+	mark := reader.MarkOf(f)
+	isJSON := mark == "JSON" || mark == "UHUGEINT" || mark == "BIGNUM" || arrow.TypeEqual(f.Type, jsonType)
+	wkb, isBytes := col.(interface{ Value(int) []byte })
+	switch {
+	case s == asJSON && isJSON:
+		return text(col, rawJSON)
+	case !isBytes || !isGeometry(f):
+		return text(col, s)
+	case s == asJSON:
+		return func(b []byte, i int) []byte { return AppendJSONString(b, string(appendGeometry(nil, wkb.Value(i)))) }
 	}
-	return s
+	return func(b []byte, i int) []byte { return appendGeometry(b, wkb.Value(i)) }
 }
 
 // Texts returns a function that appends a row that isn't NULL, as DuckDB casts it to text.

@@ -160,8 +160,7 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 // copyAll adds a query that passes on all records: for other queries if carry is set, and otherwise
 // for programs, functions and the sink.
 func (b *builder) copyAll(carry bool) (err error) {
-	step := &pb.SqlStep{Columns: b.flow.columns}
-	step.Query, step.Result = derive.Show(sql.Table, step.Columns)
+	step := &pb.SqlStep{Columns: b.flow.columns, Query: sql.Table, Result: b.flow.columns}
 	seen := step.Result
 	if carry {
 		if step.Query, seen, step.Result, err = derive.Carry(sql.Table, step.Columns); err != nil {

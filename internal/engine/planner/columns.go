@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -41,7 +42,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	}
 	p.columns = slices.Clone(p.plan.GetColumns())
 	err = p.addFilename()
-	p.addFolders()
+	p.addFolders(ctx)
 	err = cmp.Or(err, p.refineGuesses(ctx))
 	p.noteColumns()
 	return err
@@ -65,6 +66,9 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 	// DuckDB would round the integers and decimals of other files to FLOAT.
 	for _, c := range slices.Concat(tables...) {
 		united, own := format.Find(p.plan.GetColumns(), c.GetName()), c.GetType()
+		if united != nil && c.GetWideDecimals() {
+			united.WideDecimals = true
+		}
 		if united.GetType() == "FLOAT" && own != "FLOAT" && own != sql.NoType {
 			united.Type = "DOUBLE"
 		}
@@ -92,12 +96,38 @@ func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
 		return shapes[0].Columns, nil
 	}
 	columns, err := p.queries.DescribeParquet(ctx, paths, p.sniffed.Mixed)
-	for _, c := range columns { // in files that differ, a column without its own name would be NULL
+	for _, c := range columns {
+		c.Type = cmp.Or(p.recorded(func(s *source.Shape) string { return s.Marked[c.GetName()] }), c.GetType())
+		// In files that differ, a column without its own name would be NULL.
 		if p.sniffed.Mixed && format.Find(p.sniffed.Columns, c.GetName()) == nil {
 			return nil, processor.Fatal("%s: its column %q needs a unique name, because the files differ", p.sniffed.Shapes[0].Path, c.GetName())
 		}
 	}
 	return columns, err
+}
+
+// recorded returns a type that Millrace has recorded in the files; "" unless all have the same.
+func (p *planner) recorded(typeIn func(*source.Shape) string) (typ string) {
+	for i, shape := range p.sniffed.Shapes {
+		if i > 0 && typeIn(shape) != typ {
+			return ""
+		}
+		typ = typeIn(shape)
+	}
+	return typ
+}
+
+// noteLosses notes the result's columns that lose something as they are read from Parquet or Arrow files.
+func (b *builder) noteLosses() {
+	if b.sniffed == nil {
+		return
+	}
+	for _, c := range b.columns {
+		i := slices.IndexFunc(b.sniffed.Shapes, func(s *source.Shape) bool { return s.Losses[c.GetName()] != "" })
+		if inResult := len(b.flow.columns) == 0 || format.Find(b.flow.columns, c.GetName()) != nil; i >= 0 && inResult {
+			b.source.Note(api.ChangeNote(c.GetName(), b.sniffed.Shapes[i].Losses[c.GetName()]))
+		}
+	}
 }
 
 // readJSON finds the columns of JSON files.
@@ -157,14 +187,15 @@ func (p *planner) retype(ctx context.Context) error {
 		}
 	}
 	declared, err := p.declaring(ctx, "source.types", p.spec.GetSource().GetTypes())
-	if f := p.plan.GetFormat(); len(declared) > 0 && f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_JSON {
-		return processor.Fatal("source.types is for CSV and JSON, and the input is %s", api.ShortName(f))
-	}
+	isText := p.plan.GetFormat() == pb.Format_FORMAT_CSV || p.plan.GetFormat() == pb.Format_FORMAT_JSON
 	for _, c := range declared {
 		i := slices.IndexFunc(p.plan.Columns, func(known *pb.Column) bool { return sqlname.Equal(known.GetName(), c.GetName()) })
 		switch {
 		case p.fromFolders(c.GetName()):
-			return processor.Fatal("source.types: the column %s comes from folder names, and its type is inferred: CAST it in the query", c.GetName())
+			p.declaredFolders = append(p.declaredFolders, c)
+		case !isText && (i >= 0 || p.defaults.GetTypes() != p.spec.GetSource().GetTypes()):
+			return processor.Fatal("source.types is for CSV, JSON and the columns of folders, and %s is not one of these: the input is %s",
+				c.GetName(), api.ShortName(p.plan.GetFormat()))
 		case i >= 0:
 			p.declare(p.plan.Columns[i], c.GetType())
 		case p.defaults.GetTypes() == p.spec.GetSource().GetTypes(): // the column may be another table's

@@ -46,18 +46,28 @@ func folderKeys(src *pb.Source, fragments []*pb.Fragment) (common []string) {
 	return common
 }
 
-// folderColumns returns the columns that folders are named after.
-func folderColumns(src *pb.Source, fragments []*pb.Fragment) (columns []*pb.Column) {
-	for _, key := range folderKeys(src, fragments) {
-		var values []string
-		for _, f := range fragments {
-			if value, ok := format.PlaceValue(placeOf(src, f), key); ok {
-				values = append(values, value)
-			}
-		}
-		columns = append(columns, &pb.Column{Name: key, Type: reader.FolderType(values)})
+// folderType returns the type of a column that folders are named after: the job's, or the one that Millrace
+// has recorded in the files, or else a guess from the names.
+func (p *planner) folderType(ctx context.Context, name string) string {
+	src := p.spec.GetSource()
+	if declared := format.Find(p.declaredFolders, name); declared != nil {
+		return declared.GetType()
 	}
-	return columns
+	if src.GetAllText() {
+		return "VARCHAR"
+	}
+	if typ := p.recorded(func(s *source.Shape) string { return s.Folders[name] }); typ != "" && derive.IsTypeName(typ) {
+		if columns, err := p.queries.Describe(ctx, duckdb.SelectNulls([]*pb.Column{{Name: name, Type: typ}})); err == nil && len(columns) == 1 {
+			return columns[0].GetType()
+		}
+	}
+	var values []string
+	for _, f := range p.plan.GetFragments() {
+		if value, ok := format.PlaceValue(placeOf(src, f), name); ok {
+			values = append(values, value)
+		}
+	}
+	return reader.FolderType(values)
 }
 
 // keepsOwn reports whether the files have a column that no folder of its name may replace. Only an
@@ -86,9 +96,9 @@ func (p *planner) addFilename() error {
 
 // addFolders adds the columns that folders are named after. One that replaces a column of the files
 // takes its place.
-func (p *planner) addFolders() {
-	for _, folder := range folderColumns(p.spec.GetSource(), p.plan.GetFragments()) {
-		name := folder.GetName()
+func (p *planner) addFolders(ctx context.Context) {
+	for _, name := range folderKeys(p.spec.GetSource(), p.plan.GetFragments()) {
+		folder := &pb.Column{Name: name, Type: p.folderType(ctx, name)}
 		switch at := slices.IndexFunc(p.columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), name) }); {
 		case p.keepsOwn(name):
 			p.source.Note(fmt.Sprintf("%sthe folder names %s=…, because the files have that column (--hive-partitioning takes the folders' values)", api.SkipNotePrefix, name))

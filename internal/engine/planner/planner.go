@@ -150,6 +150,8 @@ type planner struct {
 	sample    int64                         // bytes; sampleBytes if 0
 	seen      bool                          // the sample is all of the source
 	textFault error                         // why only programs can read the source's CSV
+
+	declaredFolders []*pb.Column // the folders' columns in source.types
 }
 
 func (p *planner) close() {

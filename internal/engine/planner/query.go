@@ -287,8 +287,7 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 // answer adds a query over a table of these columns. Its result is adapted for the next query, or for
 // other readers.
 func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivation, reason string) (err error) {
-	step := &pb.SqlStep{Columns: columns, Before: d.Before}
-	step.Query, step.Result = derive.Show(query, d.ResultColumns)
+	step := &pb.SqlStep{Columns: columns, Before: d.Before, Query: query, Result: d.ResultColumns}
 	seen := step.Result
 	if b.nextIsQuery() && len(d.ResultColumns) > 0 {
 		if step.Query, seen, step.Result, err = derive.Carry(query, d.ResultColumns); err != nil {

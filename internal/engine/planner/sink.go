@@ -5,6 +5,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 )
@@ -29,6 +30,11 @@ func (b *builder) sink(ctx context.Context) error {
 	}
 	if err := b.partitionBy(ctx, files.GetPartitionBy()); err != nil {
 		return err
+	}
+	b.noteLosses()
+	if steps := b.current.GetSteps(); len(steps) > 0 && lastOf(steps).GetSql() != nil && (flow{format: want}).isText() {
+		query := lastOf(steps).GetSql()
+		query.Query, query.Result = derive.ForText(query.GetQuery(), query.GetResult())
 	}
 	// A program may write a CSV header for each batch, and a result with declared columns has it once.
 	headers := (files == nil || files.GetSingle()) && !b.isOneBatch() && want == pb.Format_FORMAT_CSV && b.flow.format == want

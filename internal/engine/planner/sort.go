@@ -32,8 +32,7 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 		b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: keyed}}, "sql", records(columns)).Output = pb.OutputKind_OUTPUT_KIND_KEYED
 		b.begin(b.partitioned(&pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_RANGE, Key: label}), b.flow)
 	}
-	sorted := &pb.SqlStep{Columns: columns}
-	sorted.Query, sorted.Result = derive.Show(query, columns)
+	sorted := &pb.SqlStep{Columns: columns, Query: query, Result: columns}
 	b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: sorted}}, "sql", records(sorted.GetResult()))
 	return nil
 }

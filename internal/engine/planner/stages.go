@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 )
 
@@ -29,7 +30,7 @@ type flow struct {
 
 // records returns the flow of Arrow records.
 func records(columns []*pb.Column) flow {
-	return flow{format: pb.Format_FORMAT_ARROW, columns: columns}
+	return flow{format: pb.Format_FORMAT_ARROW, columns: format.Restorable(columns)}
 }
 
 // isText reports whether the flow is lines, CSV or JSON.

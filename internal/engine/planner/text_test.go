@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 func writeFile(t *testing.T, name, text string) {
@@ -142,19 +143,27 @@ func TestDeclaredTimesHaveAFormat(t *testing.T) {
 
 func TestFolderTypes(t *testing.T) {
 	for paths, want := range map[string]string{
-		"z=1/k=NULL z=-2/k=3":         "k BIGINT, z BIGINT",
-		"k=01 k=2":                    "k VARCHAR",
-		"k=1.5/t=true":                "k VARCHAR, t VARCHAR",
-		"k=2026-01-02":                "k DATE",
-		"k=2026-01-02%2010%3A00%3A00": "k TIMESTAMP",
-		"z=1 z=1/k=1":                 "",
-		"a=b=c/=1":                    "",
+		"z=1/k=NULL z=-2/k=3":              "k BIGINT, z BIGINT",
+		"k=01 k=2":                         "k VARCHAR",
+		"k=1.5/t=true":                     "k DOUBLE, t BOOLEAN",
+		"k=1.10/t=yes k=1.1/t=no":          "k VARCHAR, t VARCHAR",
+		"k=1e3/t=True k=2.5/t=false":       "k VARCHAR, t VARCHAR",
+		"k=9.50 k=-10.25":                  "k DECIMAL(18,2)",
+		"k=2026-01-02%2010%3A00%3A00%2B01": "k TIMESTAMP WITH TIME ZONE",
+		"k=2026-01-02":                     "k DATE",
+		"k=2026-01-02%2010%3A00%3A00":      "k TIMESTAMP",
+		"z=1 z=1/k=1":                      "",
+		"a=b=c/=1":                         "",
 	} {
 		var fragments []*pb.Fragment
 		for path := range strings.FieldsSeq(paths) {
 			fragments = append(fragments, &pb.Fragment{Name: path + "/x=1.csv"})
 		}
-		if got := columnText(folderColumns(nil, fragments)); got != want && !(want == "" && folderColumns(nil, fragments) == nil) {
+		p := &planner{plan: &pb.Plan{Fragments: fragments}, sniffed: &source.Sniffed{}}
+		if p.addFolders(t.Context()); len(p.folders) == 0 && want == "" {
+			continue
+		}
+		if got := columnText(p.folders); got != want {
 			t.Errorf("%s: got %s, want %s", paths, got, want)
 		}
 	}

@@ -140,13 +140,48 @@ func (t *Table) Columns() []Column {
 	return columns
 }
 
-// FolderType returns the type of a column from the values in folder names: BIGINT, DATE or
-// TIMESTAMP if all values have it, as in DuckDB, and otherwise VARCHAR.
+// FolderType returns the type of a column from the values in folder names. It is VARCHAR unless all values are
+// booleans, numbers, dates or timestamps. A number with a fraction must keep its text, so the versions 1.1 and
+// 1.10 stay apart.
 func FolderType(values []string) string {
-	g := guess{rules: &guessRules{never: ^(asBigint | asDate | asTimestamp)}}
+	all := func(test func(string) bool) bool {
+		return len(values) > 0 && !slices.ContainsFunc(values, func(value string) bool { return !test(value) })
+	}
+	switch {
+	case all(func(value string) bool { return value == "true" || value == "false" }):
+		return "BOOLEAN"
+	case all(isShortestFloat) && slices.ContainsFunc(values, func(value string) bool { return strings.Contains(value, ".") }):
+		return "DOUBLE"
+	case all(func(value string) bool { return places(value) > 0 && places(value) == places(values[0]) }):
+		return fmt.Sprintf("DECIMAL(%d,%d)", folderDigits, places(values[0]))
+	}
+	g := guess{rules: &guessRules{never: ^(asBigint | asMoment)}}
 	for _, value := range slices.Compact(values) {
 		g.add([]byte(value))
 	}
 	typ, _ := g.result()
 	return typ
+}
+
+// folderDigits is the precision of a folder's DECIMAL.
+const folderDigits = 18
+
+// isShortestFloat reports whether a DOUBLE is written as this text, apart from a final ".0".
+func isShortestFloat(text string) bool {
+	f, err := strconv.ParseFloat(text, 64)
+	if err != nil {
+		return false
+	}
+	plain, exponent := strconv.FormatFloat(f, 'f', -1, 64), strconv.FormatFloat(f, 'e', -1, 64)
+	return slices.Contains([]string{plain, plain + ".0", exponent, "nan", "inf", "-inf"}, text)
+}
+
+// places returns the digits after the point of a DECIMAL's text; 0 for another text.
+func places(text string) int {
+	whole, fraction, _ := strings.Cut(strings.TrimPrefix(text, "-"), ".")
+	isNumber := whole != "" && strings.Trim(whole+fraction, "0123456789") == ""
+	if padded := len(whole) > 1 && whole[0] == '0'; !isNumber || padded || len(whole+fraction) > folderDigits {
+		return 0
+	}
+	return len(fraction)
 }

@@ -8,12 +8,20 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// JSONText is the metadata of an Arrow field whose strings are JSON.
-var JSONText = arrow.NewMetadata([]string{"millrace.text"}, []string{"JSON"})
+// markKey is the key of a mark in a field's metadata.
+const markKey = "millrace.type"
 
-// HugeInt is the metadata of an Arrow field whose decimals are 128-bit integers, for which
-// Arrow has no type.
-var HugeInt = arrow.NewMetadata([]string{"millrace.type"}, []string{"HUGEINT"})
+// Mark returns the metadata of an Arrow field whose values have a type of DuckDB that Arrow lacks.
+func Mark(typ string) arrow.Metadata { return arrow.NewMetadata([]string{markKey}, []string{typ}) }
+
+// MarkOf returns the type in a field's mark; "" if it has none.
+func MarkOf(f arrow.Field) string {
+	typ, _ := f.Metadata.GetValue(markKey)
+	return typ
+}
+
+// JSONText marks strings that are JSON, and HugeInt marks decimals that are 128-bit integers.
+var JSONText, HugeInt = Mark("JSON"), Mark("HUGEINT")
 
 // TimestampTZ is DuckDB's name for timestamps with a time zone.
 const TimestampTZ = "TIMESTAMP WITH TIME ZONE"
@@ -25,17 +33,17 @@ var arrowTypes = map[string]arrow.DataType{
 	"INTEGER": arrow.PrimitiveTypes.Int32, "BIGINT": arrow.PrimitiveTypes.Int64,
 	"UTINYINT": arrow.PrimitiveTypes.Uint8, "USMALLINT": arrow.PrimitiveTypes.Uint16,
 	"UINTEGER": arrow.PrimitiveTypes.Uint32, "UBIGINT": arrow.PrimitiveTypes.Uint64,
-	"HUGEINT": &arrow.Decimal128Type{Precision: 38}, "UHUGEINT": &arrow.Decimal128Type{Precision: 38},
-	"FLOAT": arrow.PrimitiveTypes.Float32, "DOUBLE": arrow.PrimitiveTypes.Float64,
-	"BLOB": arrow.BinaryTypes.Binary, "BIT": arrow.BinaryTypes.Binary, "GEOMETRY": arrow.BinaryTypes.Binary,
+	"HUGEINT": &arrow.Decimal128Type{Precision: 38},
+	"FLOAT":   arrow.PrimitiveTypes.Float32, "DOUBLE": arrow.PrimitiveTypes.Float64,
+	"BLOB": arrow.BinaryTypes.Binary, "GEOMETRY": arrow.BinaryTypes.Binary,
 	"DATE": arrow.FixedWidthTypes.Date32, "INTERVAL": arrow.FixedWidthTypes.MonthDayNanoInterval,
-	"TIME": arrow.FixedWidthTypes.Time64us, "TIME_NS": arrow.FixedWidthTypes.Time64ns, "TIME WITH TIME ZONE": arrow.FixedWidthTypes.Time64us,
+	"TIME": arrow.FixedWidthTypes.Time64us, "TIME_NS": arrow.FixedWidthTypes.Time64ns,
 	"TIMESTAMP": &arrow.TimestampType{Unit: arrow.Microsecond}, "TIMESTAMP_S": &arrow.TimestampType{Unit: arrow.Second},
 	"TIMESTAMP_MS": &arrow.TimestampType{Unit: arrow.Millisecond}, "TIMESTAMP_NS": &arrow.TimestampType{Unit: arrow.Nanosecond},
 	TimestampTZ: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}, `"NULL"`: arrow.Null,
 }
 
-// TypeOf returns the Arrow type in which DuckDB exports a type, and string for an unknown one.
+// TypeOf returns the Arrow type of a query's column. It is string for the types that Arrow lacks.
 func TypeOf(name string) arrow.DataType {
 	name = strings.TrimSpace(name)
 	if t, ok := arrowTypes[name]; ok {

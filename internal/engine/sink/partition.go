@@ -41,7 +41,7 @@ func PartitionColumns(columns, partitionBy []string) (indexes []int, err error) 
 // NewPartitionStep makes the step that writes one file for each value of the partition columns.
 func NewPartitionStep(step *pb.EncodeStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		p := &partitioner{step: step, out: out}
+		p := &partitioner{step: step, options: format.OptionsOf(step, a), out: out}
 		for batch, err := range format.InputRecords(ctx, a, in) {
 			if err == nil && batch.NumRows() > 0 {
 				err = p.write(ctx, batch)
@@ -57,6 +57,7 @@ func NewPartitionStep(step *pb.EncodeStep) processor.Step {
 // partitioner is the state of one attempt of a partition step.
 type partitioner struct {
 	step    *pb.EncodeStep
+	options format.EncoderOptions
 	out     processor.Output
 	folder  []byte         // of the current file
 	encoder format.Encoder // nil before the first file
@@ -94,16 +95,18 @@ func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error 
 	return p.writeRows(stored, from, int(batch.NumRows()))
 }
 
-// without returns a batch without some of its columns. The caller releases it.
+// without returns a batch without some of its columns, whose types its schema records. The caller releases it.
 func without(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
-	var fields []arrow.Field
+	var fields, folders []arrow.Field
 	var columns []arrow.Array
 	for i, column := range batch.Columns() {
-		if !slices.Contains(dropped, i) {
+		if slices.Contains(dropped, i) {
+			folders = append(folders, batch.Schema().Field(i))
+		} else {
 			fields, columns = append(fields, batch.Schema().Field(i)), append(columns, column)
 		}
 	}
-	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
+	return array.NewRecordBatch(arrow.NewSchema(fields, format.FolderMetadata(folders)), columns, batch.NumRows())
 }
 
 // writeRows adds the rows [from, to) to the current file.
@@ -136,7 +139,7 @@ func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arro
 		}
 	}
 	p.folder = append(p.folder[:0], folder...)
-	p.encoder, err = format.NewEncoder(p.step.GetFormat(), p.out, schema, format.OptionsOf(p.step))
+	p.encoder, err = format.NewEncoder(p.step.GetFormat(), p.out, schema, p.options)
 	return err
 }
 

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/base64"
 	"fmt"
 	"io"
 
@@ -105,17 +106,24 @@ func protect(yielding *bool, f func() error) (err error) {
 
 func section(f File, size int64) *io.SectionReader { return io.NewSectionReader(f, 0, size) }
 
-// openParquet opens a Parquet file. Like DuckDB, it ignores the types that Arrow has noted there.
-func openParquet(in File, f *pb.Fragment) (*file.Reader, error) {
+// openParquet opens a Parquet file. Like DuckDB, it ignores the Arrow schema that writers record there. If
+// that has Millrace's marks, openParquet returns it as an Arrow stream.
+func openParquet(in File, f *pb.Fragment) (_ *file.Reader, marks []byte, _ error) {
 	pf, err := file.NewParquetReader(section(in, f.GetSizeBytes()))
-	if err == nil {
-		pf.MetaData().FileMetaData.KeyValueMetadata = nil
+	if err != nil {
+		return nil, nil, err
 	}
-	return pf, err
+	if text := pf.MetaData().KeyValueMetadata().FindValue("ARROW:schema"); text != nil {
+		if own, _ := base64.StdEncoding.DecodeString(*text); bytes.Contains(own, []byte("millrace.")) {
+			marks = own
+		}
+	}
+	pf.MetaData().FileMetaData.KeyValueMetadata = nil
+	return pf, marks, nil
 }
 
 func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
-	pf, err := openParquet(in, s.GetSource())
+	pf, _, err := openParquet(in, s.GetSource())
 	if err != nil {
 		return err
 	}

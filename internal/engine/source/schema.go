@@ -71,7 +71,7 @@ func (s *commonSchema) find(theirs *arrow.Schema) {
 		}
 	}
 	if s.schema == nil {
-		s.schema = arrow.NewSchema(fields, nil)
+		s.schema = format.Marked(arrow.NewSchema(fields, nil), s.columns)
 	}
 }
 

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"slices"
@@ -25,6 +26,12 @@ type Shape struct {
 	Columns []*pb.Column
 	// Plain means that DuckDB is known to give the Parquet columns the same names and types.
 	Plain bool
+	// Marked has the types of the columns that have marks, by name.
+	Marked map[string]string
+	// Folders has the types that Millrace has recorded for the columns of the files' folders, by name.
+	Folders map[string]string
+	// Losses say what a query loses of some columns, by name: see format.LostOnReading.
+	Losses map[string]string
 }
 
 // nullType is the type of a column without values. The type in another file replaces it.
@@ -109,15 +116,28 @@ func columnAt(columns []*pb.Column, name string) int {
 	return slices.IndexFunc(columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), name) })
 }
 
-// shape returns the one Shape of all files whose schemas have the same key.
-func (s *sniffer) shape(key string, schema *arrow.Schema, plain bool) *Shape {
-	shape, _ := s.shapes.LoadOrStore(key, &Shape{Columns: columnsOf(schema), Plain: plain})
-	return shape.(*Shape)
+// shape returns the one Shape of all files with the same columns and marks. Own is the schema that the
+// file's writer has recorded.
+func (s *sniffer) shape(key string, schema, own *arrow.Schema, plain bool) *Shape {
+	shape := &Shape{Columns: columnsOf(schema), Plain: plain, Marked: map[string]string{}, Folders: format.FolderTypes(own), Losses: map[string]string{}}
+	for i, c := range shape.Columns {
+		c.WideDecimals = s.Format == pb.Format_FORMAT_PARQUET && format.AnyField(schema.Field(i), format.IsWideDecimal)
+		if lost := format.LostOnReading(schema.Field(i), s.Format); lost != "" {
+			shape.Losses[c.GetName()] = lost
+		}
+	}
+	for _, f := range own.Fields() {
+		if at := columnAt(shape.Columns, f.Name); at >= 0 && format.HasMarks(f) {
+			shape.Marked[f.Name], shape.Columns[at].Type = format.FieldType(f), format.FieldType(f)
+		}
+	}
+	known, _ := s.shapes.LoadOrStore(key, shape)
+	return known.(*Shape)
 }
 
 func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 	f := s.fragments[i]
-	pf, err := openParquet(in, f)
+	pf, marks, err := openParquet(in, f)
 	if err != nil {
 		return nil, err
 	}
@@ -125,15 +145,33 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 	f.Cuts = rowGroupStarts(pf, maxRowGroupCuts/len(s.fragments))
 	schema := pf.MetaData().Schema
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0 // it hides the row numbers that DuckDB cuts by
-	key := schema.String()
+	key := schema.String() + string(marks)
 	if known, ok := s.shapes.Load(key); ok {
 		return known.(*Shape), nil
 	}
-	converted, err := pqarrow.FromParquet(schema, &pqarrow.ArrowReadProperties{}, nil)
-	if err != nil {
-		return nil, err
+	own := arrow.NewSchema(nil, nil)
+	if stream, err := format.ReadArrowStream(bytes.NewReader(marks)); err == nil {
+		own = stream.Schema()
 	}
-	return s.shape(key, converted, isPlain(schema)), nil
+	return s.shape(key, arrowSchemaOf(schema), own, isPlain(schema)), nil
+}
+
+// arrowSchemaOf converts a Parquet schema for the comparison of files. It never refuses a file, because DuckDB
+// decides what a query can read. A column that Arrow's library can't convert, such as a VARIANT, is text.
+func arrowSchemaOf(s *schema.Schema) *arrow.Schema {
+	if whole, err := pqarrow.FromParquet(s, &pqarrow.ArrowReadProperties{}, nil); err == nil {
+		return whole
+	}
+	fields := make([]arrow.Field, s.Root().NumFields())
+	for i := range fields {
+		node := s.Root().Field(i)
+		fields[i] = arrow.Field{Name: node.Name(), Type: arrow.BinaryTypes.String, Nullable: true}
+		root := schema.MustGroup(schema.NewGroupNode("", parquet.Repetitions.Required, schema.FieldList{node}, -1))
+		if alone, err := pqarrow.FromParquet(schema.NewSchema(root), &pqarrow.ArrowReadProperties{}, nil); err == nil {
+			fields[i] = alone.Field(0)
+		}
+	}
+	return arrow.NewSchema(fields, nil)
 }
 
 // isPlain reports whether a Parquet schema has only distinct names and the most common flat types.
@@ -191,7 +229,7 @@ func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
 			return nil, err
 		}
 		defer in.Close()
-		return s.shape(fmt.Sprint(columnsOf(r.Schema())), r.Schema(), false), nil
+		return s.shapeOfArrow(r.Schema()), nil
 	}
 	r, counts, err := format.ReadArrowFile(section(in, f.GetSizeBytes()))
 	if err != nil {
@@ -206,14 +244,18 @@ func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
 	}
 	setRows(f, at)
 	f.Whole = len(f.Cuts) == 0
-	return s.shape(fmt.Sprint(columnsOf(r.Schema())), r.Schema(), false), nil
+	return s.shapeOfArrow(r.Schema()), nil
+}
+
+func (s *sniffer) shapeOfArrow(schema *arrow.Schema) *Shape {
+	return s.shape(fmt.Sprint(columnsOf(schema), format.FolderTypes(schema)), schema, schema, false)
 }
 
 // columnsOf returns the columns of a schema, with the names and types that DuckDB gives them.
 func columnsOf(schema *arrow.Schema) []*pb.Column {
 	columns := make([]*pb.Column, schema.NumFields())
 	for i, name := range format.Distinct(schema) {
-		columns[i] = &pb.Column{Name: name, Type: format.TypeName(schema.Field(i).Type)}
+		columns[i] = &pb.Column{Name: name, Type: format.FieldType(schema.Field(i))}
 	}
 	return columns
 }

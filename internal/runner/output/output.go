@@ -5,6 +5,7 @@ package output
 
 import (
 	"io"
+	"slices"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -36,6 +37,7 @@ type Writer struct {
 	terminal *Terminal          // nil unless the output goes to a terminal
 	file     *file              // the output file of a Writer from Create; otherwise nil
 	parquet  *pb.ParquetOptions // from Prepare; nil for the defaults
+	notes    []string           // about columns that the format changes
 	filter   bool               // Write replaces control characters with question marks
 	before   func()             // called once, before the next write; may be nil
 	err      error
@@ -78,6 +80,15 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 
 // Err returns the first error that occurred while writing the output, or nil.
 func (w *Writer) Err() error { return w.err }
+
+// Notes returns the notes about the columns that changed as they were written.
+func (w *Writer) Notes() []string { return w.notes }
+
+func (w *Writer) note(note string) {
+	if !slices.Contains(w.notes, note) {
+		w.notes = append(w.notes, note)
+	}
+}
 
 // WriteResult converts a job's result to the writer's format, and writes it.
 func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {

@@ -95,7 +95,7 @@ func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
 	file := w.to.file
 	options := format.EncoderOptions{
 		Header: !w.to.CSV.NoHeader, Delimiter: cmp.Or(w.to.CSV.Delimiter, file.delimiter()), ArrowFile: file != nil && file.extension() != ".arrows",
-		Threads: min(runtime.GOMAXPROCS(0), 8), Parquet: w.to.parquet,
+		Threads: min(runtime.GOMAXPROCS(0), 8), Parquet: w.to.parquet, Note: w.to.note,
 	}
 	w.encoder, err = format.NewEncoder(parseFormat(w.format), w.to, schema, options)
 	return err

@@ -33,7 +33,7 @@ func wired(columns []*pb.Column) (out []*pb.Column, err error) {
 				return "VARCHAR"
 			}
 			if !plainTypes[t] && !strings.HasPrefix(t, "DECIMAL(") {
-				err = fmt.Errorf("values of type %s can't be carried from batch to batch", c.GetType())
+				err = fmt.Errorf("values of type %s can't be carried from batch to batch, as in the column %q", c.GetType(), c.GetName())
 			}
 			return t
 		})})
@@ -51,11 +51,12 @@ func Carry(query string, columns []*pb.Column) (carrying string, seen, wire []*p
 	return query, seen, wire, err
 }
 
-// Show adapts a query whose answer leaves DuckDB: values of types that Arrow lacks become text.
-func Show(query string, columns []*pb.Column) (showing string, shown []*pb.Column) {
+// ForText adapts a query whose answer is written as text. DuckDB spells its intervals, because Arrow can't
+// hold the longest.
+func ForText(query string, columns []*pb.Column) (showing string, shown []*pb.Column) {
 	for _, c := range columns {
 		shown = append(shown, &pb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {
-			if t == "BIT" || t == "BIGNUM" || t == "TIME WITH TIME ZONE" || strings.HasPrefix(t, "UNION(") {
+			if t == "INTERVAL" {
 				return "VARCHAR"
 			}
 			return t

@@ -22,6 +22,9 @@ func (r *run) parquet(ctx context.Context) error {
 	if slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole }) && format.Find(r.in.Columns, rowNumber) != nil {
 		return r.records(ctx) // the files' column hides DuckDB's
 	}
+	if hasWideDecimals(r.in, r.columns) {
+		return r.records(ctx)
+	}
 	query, err := parquetQuery(r.in, r.columns, r.batchRows())
 	if err != nil {
 		return err
@@ -39,6 +42,11 @@ func (r *run) parquet(ctx context.Context) error {
 		r.a.Read(part.ToRow-part.FromRow, part.Bytes)
 	}
 	return err
+}
+
+// hasWideDecimals reports whether DuckDB would misread one of the wanted columns of Parquet files.
+func hasWideDecimals(in processor.Input, wanted []*pb.Column) bool {
+	return slices.ContainsFunc(in.Columns, func(c *pb.Column) bool { return c.GetWideDecimals() && format.Find(wanted, c.GetName()) != nil })
 }
 
 // rowNumber is DuckDB's name for the number of a row in its file.
@@ -71,11 +79,12 @@ func realPath(part processor.Part) (string, error) {
 // filterSelectivity is the share of a file's rows that DuckDB expects to pass a filter, whatever its range.
 const filterSelectivity = 0.2
 
-// selectFiles returns a query for whole files, or for one part of a file.
+// selectFiles returns a query for whole files, or for one part of a file. Most writers leave NaN out of their
+// statistics, and DuckDB would skip such rows without can_have_nan.
 func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema []string
-	options, where, file := "hive_partitioning = false", "", "CAST(file_index AS BIGINT) + 1" // the number of a row's file
-	if format.Find(in.Columns, "file_index") != nil {                                         // the files' column hides DuckDB's
+	options, where, file := "hive_partitioning = false, can_have_nan = true", "", "CAST(file_index AS BIGINT) + 1" // the number of a row's file
+	if format.Find(in.Columns, "file_index") != nil {                                                              // the files' column hides DuckDB's
 		name := reader.Distinct(append(format.NamesOf(in.Columns), "filename"))[len(in.Columns)]
 		options += ", filename = " + duckdb.QuoteString(name)
 		file = fmt.Sprintf("list_position(%s, %s)", textList(paths), duckdb.QuoteName(name))

@@ -15,7 +15,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -143,31 +142,30 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 	return r.overTable(ctx, i, "AS "+v.without(r.q.step.GetUnread()).sql())
 }
 
-// exported returns a query whose columns with a VARIANT are text, since Arrow lacks that type.
+// exported returns a query that casts its answer to the types in which Arrow keeps its values.
 func exported(query string, result []*pb.Column) string {
-	var texts []string
-	for _, c := range result {
-		if hasVariant(c.GetType()) {
-			texts = append(texts, fmt.Sprintf("CAST(%s AS VARCHAR) AS %[1]s", duckdb.QuoteName(c.GetName())))
+	inner, items, casts := make([]string, len(result)), make([]string, len(result)), false
+	for i, c := range result {
+		inner[i] = fmt.Sprint("c", i)
+		value := inner[i]
+		if typ := format.ExportedType(c.GetType()); typ != c.GetType() {
+			value, casts = fmt.Sprintf("CAST(%s AS %s)", value, typ), true
 		}
+		items[i] = value + " AS " + duckdb.QuoteName(c.GetName())
 	}
-	if len(texts) == 0 {
+	if !casts {
 		return query
 	}
-	return fmt.Sprintf("SELECT * REPLACE (%s) FROM (%s\n)", strings.Join(texts, ", "), query)
+	return fmt.Sprintf("SELECT %s FROM (%s\n) AS answer(%s)", strings.Join(items, ", "), query, strings.Join(inner, ", "))
 }
 
-func hasVariant(typ string) bool {
-	return typ == "VARIANT" || slices.ContainsFunc(reader.ParseNested(typ).Types, hasVariant)
-}
-
-// columnsOf returns the columns of a query's records. Only HUGEINT, which Arrow lacks, has a type.
+// columnsOf returns the columns of a query's records. Only those with a mark have a type.
 func columnsOf(schema *arrow.Schema) []*pb.Column {
 	var columns []*pb.Column
 	for i, name := range format.Distinct(schema) {
 		c := &pb.Column{Name: name}
-		if schema.Field(i).Metadata.Equal(reader.HugeInt) {
-			c.Type = "HUGEINT"
+		if format.HasMarks(schema.Field(i)) {
+			c.Type = format.FieldType(schema.Field(i))
 		}
 		columns = append(columns, c)
 	}

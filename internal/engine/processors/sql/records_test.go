@@ -30,12 +30,15 @@ func openDB(t *testing.T) *duckdb.DB {
 func queryPart(t *testing.T, query string) processor.Part {
 	return processor.Part{Name: "part", Bytes: 100, ToRow: -1, Records: func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
-			result, err := openDB(t).Query(ctx, query)
+			db := openDB(t)
+			columns, _ := db.Describe(ctx, query) // Query reports the error
+			result, err := db.Query(ctx, query)
 			if err != nil {
 				yield(nil, err)
 				return
 			}
 			defer result.Close()
+			result.Mark(columns)
 			result.Records()(yield)
 		}
 	}}

@@ -50,7 +50,7 @@ func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Inpu
 	if len(r.columns) == 0 {
 		r.columns = in.Columns
 	}
-	if q.sql == Table && in.Format == pb.Format_FORMAT_PARQUET {
+	if q.step.GetQuery() == Table && in.Format == pb.Format_FORMAT_PARQUET {
 		r.places.addRows(in.Parts)
 	}
 	return r.locate(ctx, r.failure(ctx, r.batch(ctx)))
@@ -150,11 +150,17 @@ func (r *run) query(ctx context.Context, i *instance) error {
 			return err
 		}
 	}
-	result, err := i.db.Again(ctx, r.q.sql)
+	query, columns := r.q.sql, r.q.step.GetResult()
+	if len(columns) == 0 { // the planner doesn't know them
+		columns, _ = i.db.Describe(ctx, query) // running the query reports the error
+		query = exported(query, columns)
+	}
+	result, err := i.db.Again(ctx, query)
 	if err != nil {
 		return err
 	}
 	defer result.Close()
+	result.Mark(columns)
 	none := processor.None(result.Schema())
 	defer none.Release()
 	if err := r.write(none); err != nil {
@@ -172,7 +178,7 @@ func (r *run) query(ctx context.Context, i *instance) error {
 }
 
 func (r *run) write(batch arrow.RecordBatch) error {
-	if r.q.sql == Table { // which keeps the order of the records
+	if r.q.step.GetQuery() == Table { // which keeps the order of the records
 		batch = placedBatch{batch, r.places.take(batch.NumRows())}
 	}
 	if err := r.out.WriteRecords(batch); err != nil {

@@ -197,7 +197,7 @@ func (r *run) create(ctx context.Context, i *instance, t *table, object string) 
 // selectTable returns a query for a table's records. It attaches them, unless DuckDB reads them by path.
 func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, error) {
 	columns := t.GetColumns()
-	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 {
+	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 && !hasWideDecimals(t.in, columns) {
 		return parquetQuery(t.in, columns, 0)
 	}
 	open, err := r.tableStreams(ctx, t)
@@ -221,7 +221,7 @@ func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, e
 
 // tableStreams returns a function that opens a stream of a table for one scan.
 func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Stream, error), error) {
-	if t.in.Format == pb.Format_FORMAT_ARROW || len(t.in.Parts) == 0 {
+	if t.in.Format == pb.Format_FORMAT_ARROW || t.in.Format == pb.Format_FORMAT_PARQUET || len(t.in.Parts) == 0 {
 		counts := t.version == "" // the batch's own records count as its input, once
 		return func() (*duckdb.Stream, error) {
 			a := *r.a

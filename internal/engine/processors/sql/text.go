@@ -36,7 +36,7 @@ func (r *run) text(ctx context.Context) error {
 	}
 	stream := duckdb.NewProjectedStream(ctx, arrow.NewSchema(fields, nil), func(ctx context.Context, columns []int) processor.Records {
 		request.Columns = pick(r.columns, columns)
-		if r.q.sql == Table {
+		if r.q.step.GetQuery() == Table {
 			return r.places.note(format.Read(ctx, r.in, request))
 		}
 		reusing := request

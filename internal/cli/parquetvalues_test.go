@@ -1,0 +1,72 @@
+package cli
+
+import (
+	"fmt"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// duckDB runs statements in plain DuckDB, and returns the last one's rows. DIR stands for the working folder.
+func (w *world) duckDB(statements ...string) string {
+	w.Helper()
+	db, err := duckdb.Open()
+	if err != nil {
+		w.Fatal(err)
+	}
+	defer db.Close()
+	var rows [][]string
+	for _, statement := range statements {
+		if rows, err = db.Rows(w.Context(), strings.ReplaceAll(statement, "DIR", filepath.ToSlash(w.dir))); err != nil {
+			w.Fatal(err)
+		}
+	}
+	return fmt.Sprint(rows)
+}
+
+func TestParquetHasTheWantedCompressionAndRowGroups(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "n\n" + strings.Repeat("1\n", 5000)})
+	const groups = "SELECT compression, row_group_num_rows FROM parquet_metadata('DIR/%s') ORDER BY row_group_id"
+	w.want(w.run("", "run", "--sql", "FROM input", "a.csv", "-o", "a.parquet", "--compression", "zstd", "--row-group-size", "2100"), 0, "")
+	w.want(w.run("", "run", "--sql", "FROM input", "a.csv", "-o", "out/", "--output-format=parquet", "--compression=none", "--row-group-size=4000"), 0, "")
+	for path, want := range map[string]string{
+		"a.parquet":     "[[ZSTD 2100] [ZSTD 2100] [ZSTD 800]]",
+		"out/*.parquet": "[[UNCOMPRESSED 4000] [UNCOMPRESSED 1000]]",
+	} {
+		if got := w.duckDB(fmt.Sprintf(groups, path)); got != want {
+			t.Errorf("%s has %s, want %s", path, got, want)
+		}
+	}
+	w.want(w.run("", "run", "--sql", "FROM input", "a.csv", "-o", "b.csv", "--compression=gzip"), 2, "", "end the output's name in .gz", "--input-compression")
+}
+
+func TestStatisticsHideNoNaN(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "x\n3.0\nnan\n3.0\n"})
+	w.want(w.run("", "run", "--sql", "SELECT x, {'y': x::FLOAT} AS s FROM input", "a.csv", "-o", "a.parquet"), 0, "")
+	if got := w.duckDB("SELECT (SELECT count(*) FROM 'DIR/a.parquet' WHERE x != 3), (SELECT count(*) FROM 'DIR/a.parquet' WHERE s.y > 3)"); got != "[[1 1]]" {
+		t.Errorf("DuckDB counts %s", got)
+	}
+}
+
+func TestShreddedVariantsAreRead(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	w.duckDB("COPY (SELECT {'a': 1}::VARIANT AS v) TO 'DIR/a.parquet'", "COPY (SELECT {'b': [{'c': 'x'}]}::VARIANT AS v) TO 'DIR/b.parquet'")
+	w.want(w.run("", "run", "-q", "--sql", "SELECT v, v.a AS a FROM input", "a.parquet", "b.parquet"), 0, "v,a\n{'a': 1},1\n{'b': [{'c': x}]},\n")
+}
+
+func TestFolderColumnsHaveTheirTypes(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "n,p\n1,9.5\n2,10.25\n"})
+	const query = "SELECT max(p) AS p, any_value(typeof(k)) AS k FROM input"
+	for format, want := range map[string]string{"parquet": "10.25,VARCHAR", "csv": "10.25,BIGINT"} {
+		w.want(w.run("", "run", "--sql", "SELECT *, n::VARCHAR AS k FROM input", "a.csv", "-o", format, "--output-format", format, "--partition-by=p,k"), 0, "")
+		w.want(w.run("", "run", "-q", "--sql", query, format), 0, "p,k\n"+want+"\n")
+		w.want(w.run("", "run", "-q", "--sql", query, format, "--types", "p VARCHAR, k TINYINT"), 0, "p,k\n9.5,TINYINT\n")
+	}
+	w.want(w.run("", "run", "--sql", query, "parquet", "--types", "n DOUBLE"), 1, "", "the columns of folders, and n is not one of these")
+}

@@ -1,0 +1,61 @@
+//go:build cgo
+
+package duckdb
+
+import (
+	"math"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	bindings "github.com/duckdb/duckdb-go-bindings"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// interval is duckdb_interval.
+type interval struct {
+	months, days int32
+	micros       int64
+}
+
+// maxIntervalMicros is the longest time that Arrow's intervals hold, as nanoseconds: 292 years.
+const maxIntervalMicros = math.MaxInt64 / 1000
+
+// checkIntervals fails for an interval that DuckDB's export to Arrow would let overflow.
+func checkIntervals(chunk bindings.DataChunk, schema *arrow.Schema) error {
+	for i := range schema.NumFields() {
+		f := schema.Field(i)
+		if format.AnyField(f, isInterval) && overflows(bindings.DataChunkGetVector(chunk, bindings.IdxT(i)), f.Type, bindings.DataChunkGetSize(chunk)) {
+			return processor.Fatal("the column %q has an interval of more than 2562047 hours, which Arrow can't hold: cast it to VARCHAR", f.Name)
+		}
+	}
+	return nil
+}
+
+func isInterval(f arrow.Field) bool { return f.Type.ID() == arrow.INTERVAL_MONTH_DAY_NANO }
+
+// overflows reports whether the rows of a flat vector have an interval that is too long, at any depth.
+func overflows(v bindings.Vector, t arrow.DataType, rows bindings.IdxT) bool {
+	switch t := t.(type) {
+	case *arrow.MonthDayNanoIntervalType:
+		valid := bindings.VectorGetValidity(v)
+		for row, value := range unsafe.Slice((*interval)(bindings.VectorGetData(v)), rows) {
+			long := value.micros > maxIntervalMicros || value.micros < -maxIntervalMicros
+			if long && bindings.ValidityRowIsValid(valid, bindings.IdxT(row)) {
+				return true
+			}
+		}
+	case *arrow.FixedSizeListType:
+		return overflows(bindings.ArrayVectorGetChild(v), t.Elem(), rows*bindings.IdxT(t.Len()))
+	case arrow.ListLikeType: // a map too, whose elements are structs
+		return overflows(bindings.ListVectorGetChild(v), t.Elem(), bindings.ListVectorGetSize(v))
+	case *arrow.StructType:
+		for i, f := range t.Fields() {
+			if overflows(bindings.StructVectorGetChild(v, bindings.IdxT(i)), f.Type, rows) {
+				return true
+			}
+		}
+	}
+	return false
+}

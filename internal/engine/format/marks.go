@@ -1,0 +1,172 @@
+package format
+
+import (
+	"encoding/json"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// Arrow lacks some of DuckDB's types. Their values are in a field of another type, and the field's mark
+// names DuckDB's type: see reader.Mark. Parquet and Arrow files keep the marks, so that a query reads these
+// columns back in their types.
+
+var (
+	// textTypes leave DuckDB as their text, because its export to Arrow would change their values.
+	textTypes = []string{"UHUGEINT", "BIGNUM", "BIT", "TIME WITH TIME ZONE", "UNION", "VARIANT"}
+	// lostTypes don't get their values back from their text.
+	lostTypes = []string{"UNION", "VARIANT"}
+	// exportedTypes keep their values in DuckDB's export, but get the Arrow type of another.
+	exportedTypes = []string{"HUGEINT", "UUID", "JSON", "ENUM", "GEOMETRY"}
+)
+
+// kindOf returns the name of a type without its parameters: ENUM for ENUM('a', 'b').
+func kindOf(typ string) string {
+	kind, _, _ := strings.Cut(typ, "(")
+	return kind
+}
+
+// ExportedType returns the type to which a query casts a column before it leaves DuckDB. A GEOMETRY inside
+// another value becomes text too, because GeoParquet describes only whole columns.
+func ExportedType(typ string) string {
+	return reader.MapType(typ, func(leaf string) string {
+		if kind := kindOf(leaf); slices.Contains(textTypes, kind) || kind == "GEOMETRY" && leaf != typ {
+			return "VARCHAR"
+		}
+		return leaf
+	})
+}
+
+// Restorable returns the columns that a query can make of another query's records.
+func Restorable(columns []*pb.Column) []*pb.Column {
+	restorable := slices.Clone(columns)
+	for i, c := range columns {
+		typ := reader.MapType(c.GetType(), func(leaf string) string {
+			if slices.Contains(lostTypes, kindOf(leaf)) {
+				return "VARCHAR"
+			}
+			return leaf
+		})
+		if typ != c.GetType() {
+			restorable[i] = &pb.Column{Name: c.GetName(), Type: typ}
+		}
+	}
+	return restorable
+}
+
+// Marked returns a schema whose fields have the marks of the columns' types, at any depth.
+func Marked(schema *arrow.Schema, columns []*pb.Column) *arrow.Schema {
+	fields := schema.Fields()
+	for i := range min(len(fields), len(columns)) {
+		fields[i] = marked(fields[i], columns[i].GetType())
+	}
+	return arrow.NewSchema(fields, nil)
+}
+
+func marked(f arrow.Field, typ string) arrow.Field {
+	nested := reader.ParseNested(typ)
+	if kind := kindOf(typ); nested.Kind == "" && (slices.Contains(textTypes, kind) || slices.Contains(exportedTypes, kind)) {
+		return withMark(f, typ)
+	}
+	if children := childrenOf(f.Type); len(children) > 0 && len(children) == len(nested.Types) {
+		for i := range children {
+			children[i] = marked(children[i], nested.Types[i])
+		}
+		f.Type = withChildren(f.Type, children)
+	}
+	return f
+}
+
+// withMark adds a mark to a field that has none.
+func withMark(f arrow.Field, typ string) arrow.Field {
+	if mark := reader.Mark(typ); reader.MarkOf(f) == "" {
+		f.Metadata = arrow.NewMetadata(slices.Concat(f.Metadata.Keys(), mark.Keys()), slices.Concat(f.Metadata.Values(), mark.Values()))
+	}
+	return f
+}
+
+// childrenOf returns the fields of a struct, the key and the value of a map, or the element of a list.
+func childrenOf(t arrow.DataType) []arrow.Field {
+	switch t := t.(type) {
+	case *arrow.MapType:
+		return []arrow.Field{t.KeyField(), t.ItemField()}
+	case *arrow.StructType, *arrow.ListType, *arrow.LargeListType, *arrow.FixedSizeListType:
+		return t.(arrow.NestedType).Fields()
+	}
+	return nil
+}
+
+// withChildren replaces the fields that childrenOf returns.
+func withChildren(t arrow.DataType, children []arrow.Field) arrow.DataType {
+	switch t := t.(type) {
+	case *arrow.MapType:
+		return arrow.MapOfFields(children[0], children[1])
+	case *arrow.StructType:
+		return arrow.StructOf(children...)
+	case *arrow.ListType:
+		return arrow.ListOfField(children[0])
+	case *arrow.LargeListType:
+		return arrow.LargeListOfField(children[0])
+	case *arrow.FixedSizeListType:
+		return arrow.FixedSizeListOfField(t.Len(), children[0])
+	}
+	return t
+}
+
+// AnyField reports whether a test holds for a field, or for one inside it.
+func AnyField(f arrow.Field, test func(arrow.Field) bool) bool {
+	return test(f) || slices.ContainsFunc(childrenOf(f.Type), func(child arrow.Field) bool { return AnyField(child, test) })
+}
+
+// HasMarks reports whether a field has a mark, at any depth.
+func HasMarks(f arrow.Field) bool {
+	return AnyField(f, func(f arrow.Field) bool { return reader.MarkOf(f) != "" })
+}
+
+var (
+	// typeMark matches the marks that name a type to restore. Marks come from files, and become part of SQL.
+	typeMark = regexp.MustCompile(`^(U?HUGEINT|BIGNUM|BIT|UUID|JSON|INTERVAL|TIME WITH TIME ZONE|TIME_NS|TIMESTAMP_M?S|GEOMETRY|(ENUM|GEOMETRY)\('[^']*'((, )?'[^']*')*\))$`)
+	// sizeMark matches the mark of a list that is an array of a fixed size.
+	sizeMark = regexp.MustCompile(`^\[[1-9]\d{0,4}\]$`)
+)
+
+// FieldType is TypeName, but with the types that the field's marks name.
+func FieldType(f arrow.Field) string {
+	mark := reader.MarkOf(f)
+	list, isList := f.Type.(*arrow.ListType)
+	switch {
+	case mark != "" && typeMark.MatchString(mark):
+		return mark
+	case isList && sizeMark.MatchString(mark):
+		return FieldType(list.ElemField()) + mark
+	case isGeometry(f):
+		return "GEOMETRY"
+	}
+	return typeName(f.Type, FieldType)
+}
+
+// foldersKey is the key, in a schema's metadata, of the types of the columns that name a file's folders.
+const foldersKey = "millrace.folders"
+
+// FolderMetadata returns the metadata for a file whose folders are named after some fields.
+func FolderMetadata(fields []arrow.Field) *arrow.Metadata {
+	types := map[string]string{}
+	for _, f := range fields {
+		types[f.Name] = FieldType(f)
+	}
+	text, _ := json.Marshal(types) // strings always encode
+	return new(arrow.NewMetadata([]string{foldersKey}, []string{string(text)}))
+}
+
+// FolderTypes returns the types that FolderMetadata has recorded, by column. The caller must check them.
+func FolderTypes(schema *arrow.Schema) (types map[string]string) {
+	if text, ok := schema.Metadata().GetValue(foldersKey); !ok || json.Unmarshal([]byte(text), &types) != nil {
+		return nil
+	}
+	return types
+}

@@ -22,6 +22,7 @@ import (
 	"time"
 
 	_ "github.com/millrace/millrace/cmd/cli" // invalidates cached test results when the program changes
+	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -86,12 +87,9 @@ type world struct {
 // and left no temporary files.
 func place(t *testing.T, files map[string]string) *world {
 	t.Helper()
-	base, err := filepath.EvalSymlinks(t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
-	w := &world{T: t, dir: filepath.Join(base, "work"), temp: filepath.Join(base, "temp"), program: millrace}
-	if err := errors.Join(os.Mkdir(w.dir, 0o755), os.Mkdir(w.temp, 0o777)); err != nil {
+	dir := awkward.Folder(t)
+	w := &world{T: t, dir: dir, temp: filepath.Join(dir, "..", "temp"), program: millrace}
+	if err := os.Mkdir(w.temp, 0o777); err != nil {
 		t.Fatal(err)
 	}
 	for name, text := range files {
@@ -165,7 +163,7 @@ func (w *world) command(args ...string) *exec.Cmd {
 	w.Cleanup(cancel)
 	cmd := exec.CommandContext(ctx, w.program, args...)
 	cmd.Dir = w.dir
-	cmd.Env = append(append(os.Environ(), "TMPDIR="+w.temp), w.env...)
+	cmd.Env = append(append(os.Environ(), "TZ="+awkward.Zone, "TMPDIR="+w.temp), w.env...)
 	return cmd
 }
 

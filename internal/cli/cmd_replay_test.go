@@ -22,7 +22,7 @@ func failingCluster(t *testing.T) (c *cluster, job []string) {
 	rows := strings.Repeat("x;1\n", 300)
 	c = newWorld(t, map[string]string{"a.csv": "k;v\n" + rows + "y;-1\n" + rows, "env.sh": envScript}).cluster()
 	c.worker("w1")
-	return c, []string{"--csv-delimiter", ";", "--csv-header", "--retries", "1", "--command", "/bin/sh " + filepath.Join(c.dir, "env.sh")}
+	return c, []string{"--csv-delimiter", ";", "--csv-header", "--retries", "1", "--command", c.script("env.sh")}
 }
 
 // programStderr returns the first line of the program's standard error from a failure report.

@@ -39,7 +39,7 @@ func breaking(t *testing.T, args ...string) *cluster {
 // submitPicky runs picky on the input, and waits until the job is done. Failing lines are set aside.
 func (c *cluster) submitPicky(args ...string) string {
 	c.Helper()
-	id := c.submit(append([]string{"--max-bad", "9", "--retries", "0", "--command", "/bin/sh " + filepath.Join(c.dir, "picky.sh"), "?.txt"}, args...)...)
+	id := c.submit(append([]string{"--max-bad", "9", "--retries", "0", "--command", c.script("picky.sh"), "?.txt"}, args...)...)
 	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
 	return id
 }
@@ -72,7 +72,7 @@ func TestRetriedRecordsAreAddedUp(t *testing.T) {
 	}
 	c := breaking(t, "--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
 	c.write("sum.yaml", "source: {files: [a.txt]}\nlimits: {max_bad: 9}\nretries: 0\nstages:\n"+
-		"  - command: /bin/sh "+filepath.Join(c.dir, "picky.sh")+"\n  - sql: SELECT count(*) AS n, max(line) AS last FROM input\n")
+		"  - command: "+c.script("picky.sh")+"\n  - sql: SELECT count(*) AS n, max(line) AS last FROM input\n")
 	id := c.submit("sum.yaml", "--output-format", "csv")
 	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
 	c.want(c.ask("result", id), 1, "n,last\n398,n0399\n", "2 bad records were set aside")
@@ -254,7 +254,7 @@ func TestRunReplacesAFailedJob(t *testing.T) {
 
 func TestRunRetriesSetAsideRecords(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.txt": numbers(2), "broken": "n0000\n", "picky.sh": picky})
-	args := []string{"run", "--store", "store", "--max-bad", "1", "--retries", "0", "--command", "/bin/sh " + filepath.Join(w.dir, "picky.sh"), "a.txt"}
+	args := []string{"run", "--store", "store", "--max-bad", "1", "--retries", "0", "--command", w.script("picky.sh"), "a.txt"}
 	w.want(w.run("", args...), 1, "n0001\n", "1 bad record was set aside")
 	w.write("broken", "n0001\n") // this record has succeeded, so it doesn't run again
 	w.want(w.run("", args...), 0, numbers(2), "continuing")

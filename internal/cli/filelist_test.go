@@ -45,7 +45,7 @@ func TestManyFilesAreRetried(t *testing.T) {
 	c := manyFilesWorld(t).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
 	c.worker("w1")
 	submit := func(folder string) string {
-		id := c.submit("--max-bad", "1", "--retries", "0", "--batch-files", "200", "--command", "/bin/sh "+filepath.Join(c.dir, "picky.sh"), "--output", folder, "in")
+		id := c.submit("--max-bad", "1", "--retries", "0", "--batch-files", "200", "--command", c.script("picky.sh"), "--output", folder, "in")
 		c.want(c.ask("watch", id), 1, "", "1 bad record was set aside", "1050.txt")
 		return id
 	}
@@ -70,7 +70,7 @@ func TestManyFilesAreRetried(t *testing.T) {
 func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
 	c := manyFilesWorld(t).cluster("--store", "store")
 	first := c.worker("w1", "--slots", "1")
-	job := []string{"--retries", "0", "--batch-files", "600", "--command", "/bin/sh " + filepath.Join(c.dir, "picky.sh"), "in"}
+	job := []string{"--retries", "0", "--batch-files", "600", "--command", c.script("picky.sh"), "in"}
 	id := c.submit(job...)
 	c.want(c.ask("watch", id), 1, "", "it breaks", "/in/10")
 	first.signal(syscall.SIGTERM) // it has cached the list

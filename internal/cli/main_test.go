@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -65,7 +66,7 @@ func newWorld(t *testing.T, files map[string]string) *world {
 // newSerialWorld creates a world with the given files. The test fails if a process leaves temporary files.
 func newSerialWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
-	w := &world{t, t.TempDir(), t.TempDir()}
+	w := &world{t, awkward.Folder(t), t.TempDir()}
 	for name, text := range files {
 		path := filepath.Join(w.dir, name)
 		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
@@ -84,6 +85,9 @@ func newSerialWorld(t *testing.T, files map[string]string) *world {
 	return w
 }
 
+// script returns the --command that runs a shell script of the world, from any working directory.
+func (w *world) script(name string) string { return "/bin/sh '" + filepath.Join(w.dir, name) + "'" }
+
 // command returns a millrace process that has not been started.
 func (w *world) command(args ...string) *exec.Cmd {
 	w.Helper()
@@ -95,7 +99,7 @@ func (w *world) command(args ...string) *exec.Cmd {
 	}
 	cmd := exec.CommandContext(ctx, self, args...)
 	cmd.Dir = w.dir
-	cmd.Env = append(os.Environ(), actAsMillrace+"=1", "TMPDIR="+w.temp, "XDG_CONFIG_HOME="+filepath.Join(w.dir, "config"), "XDG_STATE_HOME="+filepath.Join(w.dir, "state"))
+	cmd.Env = append(os.Environ(), actAsMillrace+"=1", "TZ="+awkward.Zone, "TMPDIR="+w.temp, "XDG_CONFIG_HOME="+filepath.Join(w.dir, "config"), "XDG_STATE_HOME="+filepath.Join(w.dir, "state"))
 	return cmd
 }
 

@@ -71,11 +71,11 @@ func TestSortBetweenOtherStages(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.csv": "k,n\nb,1\na,2\nb,3\n", "b.csv": "k,n\na,4\n"})
 	const reducer = "{command: cat, exchange: sort}"
 	for stages, want := range map[string]string{
-		"{sql: FROM input}, " + reducer:                                                                                        "a\t2\na\t4\nb\t1\nb\t3\n",
-		"{sql: 'SELECT k, median(n)::INT FROM input GROUP BY k'}, " + reducer:                                                  "a\t3\nb\t2\n",
-		"{sql: FROM input}, " + reducer + ", {sql: FROM input LIMIT 1}":                                                        "line\na\t2\n",
-		"{sql: FROM input}, {command: 'cut -f 2', exchange: sort}, " + reducer:                                                 "1\n2\n3\n4\n",
-		"{name: m, command: printenv mapreduce_map_input_file MILLRACE_STAGE}, {command: xargs -rn1 basename, exchange: sort}": "a.csv\nb.csv\nm\nm\n",
+		"{sql: FROM input}, " + reducer:                                                                                "a\t2\na\t4\nb\t1\nb\t3\n",
+		"{sql: 'SELECT k, median(n)::INT FROM input GROUP BY k'}, " + reducer:                                          "a\t3\nb\t2\n",
+		"{sql: FROM input}, " + reducer + ", {sql: FROM input LIMIT 1}":                                                "line\na\t2\n",
+		"{sql: FROM input}, {command: 'cut -f 2', exchange: sort}, " + reducer:                                         "1\n2\n3\n4\n",
+		"{name: m, command: printenv mapreduce_map_input_file MILLRACE_STAGE}, {command: sed s:.*/::, exchange: sort}": "a.csv\nb.csv\nm\nm\n",
 	} {
 		w.write("job.yaml", "source: {files: ['*.csv']}\nbatch: {partitions: 2}\nstages: ["+stages+"]\n")
 		w.want(w.run("", "run", "-q", "job.yaml"), 0, want)

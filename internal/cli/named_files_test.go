@@ -28,7 +28,11 @@ func shop(t *testing.T) (w *world, answer func(query string) string) {
 			t.Fatal(err)
 		}
 	}
-	exec(fmt.Sprintf("SET file_search_path = '%s'; COPY (SELECT i AS n, i %% 4 AS id, 2020 + i %% 3 AS year FROM range(300) r(i)) TO '%[1]s/orders' (FORMAT parquet, PARTITION_BY year)", w.dir))
+	plain := filepath.Join(t.TempDir(), "shop") // DuckDB takes columns from the names of all folders above
+	if err := os.Symlink(w.dir, plain); err != nil {
+		t.Fatal(err)
+	}
+	exec(fmt.Sprintf("SET file_search_path = '%s'; COPY (SELECT i AS n, i %% 4 AS id, 2020 + i %% 3 AS year FROM range(300) r(i)) TO '%[1]s/orders' (FORMAT parquet, PARTITION_BY year)", plain))
 	return w, func(query string) string {
 		path := filepath.Join(t.TempDir(), "answer.csv")
 		last := strings.LastIndexByte(query, ';') + 1 // after any macros and views

@@ -86,7 +86,7 @@ func TestOutputFileKeepsOtherData(t *testing.T) {
 	w.want(w.run("", "run", "--command", "cat", "d/a.txt", "-o", "d/o.txt", "--overwrite"), 0, "")
 	w.wantContent("d/o.txt", "a\n")
 
-	race := "echo other >" + filepath.Join(w.dir, "d/race.txt")
+	race := "echo other >'" + filepath.Join(w.dir, "d/race.txt") + "'"
 	w.want(w.run("", "run", "--shell", "--command", race, "d/a.txt", "-o", "d/race.txt"), 1, "", "already exists")
 	w.wantContent("d/race.txt", "other\n")
 	if got := w.list("d"); !slices.Equal(got, []string{"a.txt", "o.txt", "race.txt"}) {

@@ -151,7 +151,7 @@ func TestARetryWritesAllPartitions(t *testing.T) {
 	needSQL(t)
 	c := breaking(t)
 	c.write("job.yaml", "source: {files: [a.txt]}\nlimits: {max_bad: 9}\nretries: 0\nsink: {files: {folder: out, partition_by: [k]}}\nstages:\n"+
-		"  - command: /bin/sh "+filepath.Join(c.dir, "picky.sh")+"\n  - sql: SELECT line, lpad((line[2:]::INT % 250)::VARCHAR, 250, 'x') AS k FROM input\n")
+		"  - command: "+c.script("picky.sh")+"\n  - sql: SELECT line, lpad((line[2:]::INT % 250)::VARCHAR, 250, 'x') AS k FROM input\n")
 	first, whole := map[string]string{}, map[string]string{}
 	for i := range 400 {
 		number := fmt.Sprint(i % 250)

@@ -10,10 +10,11 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
 func TestGraphErrors(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	unpack(t, "-- a.csv --\nn\n1\n-- t.csv --\nm\n2\n")
 	const first = "{name: a, sql: FROM input}, "
 	for stages, want := range map[string]string{

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -36,7 +37,7 @@ func golden(t *testing.T, file string) {
 		t.Fatal(err)
 	}
 	head, want, _ := strings.Cut(string(data), "-- plan --\n")
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	job := unpack(t, head)
 	got := planText(t, job)
 	if got == want {
@@ -113,7 +114,7 @@ func planText(t *testing.T, job string) string {
 
 // TestSmallSources looks at each of many small files, not only at some.
 func TestSmallSources(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	for i := range 300 {
 		value := "1"
 		if i == 100 {
@@ -131,7 +132,7 @@ func TestSmallSources(t *testing.T) {
 
 // The query that selects files has a column for their index, which must not hide a folder's.
 func TestFoldersOfAnyName(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	unpack(t, "-- place=1/a.csv --\nn\n1\n-- place=2/a.csv --\nn\n2\n")
 	got := planText(t, "source: {files: ['*/a.csv']}\nstages: [{sql: FROM input WHERE place = 1}]\n")
 	if !strings.Contains(got, "place=1/a.csv") || strings.Contains(got, "place=2/a.csv") {

@@ -9,11 +9,12 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
 // Workers with TLS verify each stage, so they must accept the queries that the planner adds.
 func TestWorkersAcceptTheStagesOfSorts(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	if err := os.WriteFile("a.txt", []byte("a\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}

@@ -13,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
 // graphOf describes stages by their inputs and the modes of their reads.
@@ -51,7 +52,7 @@ func jobOf(t *testing.T, text string) *pb.JobContext {
 }
 
 func TestLargeQueries(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	largeCSV(t, "a.csv", 2<<30)
 	largeCSV(t, "b.csv", 2<<30)
 	engine := sql.NewEngine(sql.Options{})
@@ -84,7 +85,7 @@ func TestLargeQueries(t *testing.T) {
 }
 
 func TestAResumableQueryIsSplit(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	largeCSV(t, "a.csv", 1<<30)
 	largeCSV(t, "b.csv", 64<<20)
 	for resumable, want := range map[bool]string{false: "one", true: "source, collect"} {
@@ -96,7 +97,7 @@ func TestAResumableQueryIsSplit(t *testing.T) {
 }
 
 func TestPlanningAgain(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	largeCSV(t, "a.csv", 9<<30)
 	largeCSV(t, "b.csv", 2<<30)
 	job := jobOf(t, "stages: [{sql: 'SELECT few FROM input WHERE id IN (SELECT id FROM b GROUP BY id HAVING count(*) > 1)'}]")
@@ -130,7 +131,7 @@ func TestPlanningAgain(t *testing.T) {
 
 // Row groups are preferred cuts, unless the job sets a batch size. A table that is read whole has none.
 func TestCutsAtRowGroups(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	db, err := sql.OpenPlanner()
 	if err != nil {
 		t.Fatal(err)

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
 func writeFile(t *testing.T, name, text string) {
@@ -71,7 +72,7 @@ func TestTextFiles(t *testing.T) {
 		{"leading zeros", "", "sum(zip)", []string{"zip\n01220\n"}, "To calculate with it, use --types 'zip DOUBLE'"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			t.Chdir(t.TempDir())
+			t.Chdir(awkward.Folder(t))
 			for i, text := range c.files {
 				writeFile(t, fmt.Sprint(i, ".csv"), text)
 			}
@@ -87,7 +88,7 @@ func TestTextFiles(t *testing.T) {
 }
 
 func TestTextInJSONIsExplained(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	writeFile(t, "a.json", "{\"n\":1}\n\n{\"n\":\"?\"}\n{\"n\":3}")
 	if got := planText(t, "source: {files: [a.json]}\nstages: [{sql: SELECT sum(n) FROM input}]\n"); !strings.Contains(got, `because "?" in a.json, line 3, is no number`) {
 		t.Error(got)
@@ -104,7 +105,7 @@ func planOf(t *testing.T, src *pb.Source) *pb.Plan {
 }
 
 func TestHeadersOutsideTheSample(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	for i := range 2 * sampleFiles {
 		writeFile(t, fmt.Sprintf("%03d.csv", i), fmt.Sprintf("id,c%d\n1,%d.5\n", i/2, i))
 	}
@@ -119,7 +120,7 @@ func TestHeadersOutsideTheSample(t *testing.T) {
 }
 
 func TestALaterHeaderOutsideTheSample(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	for i := range 4 * sampleFiles {
 		writeFile(t, fmt.Sprintf("%03d.csv", i), "x,1\ny,2\n")
 	}
@@ -131,7 +132,7 @@ func TestALaterHeaderOutsideTheSample(t *testing.T) {
 }
 
 func TestDeclaredTimesHaveAFormat(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	writeFile(t, "a.csv", "iso,late,found,text\n2026-01-02,,31.01.2026 10:00:00,02 Jan 2026\n")
 	plan := planOf(t, &pb.Source{Files: []string{"a.csv"}, Csv: &pb.Csv{DateFormat: new("%d %b %Y")}, Types: "iso DATE, late DATE, found TIMESTAMPTZ, text VARCHAR"})
 	for i, want := range []string{"", "%d %b %Y", "%d.%m.%Y %H:%M:%S", ""} {
@@ -183,7 +184,7 @@ var csvKinds = []struct{ values, ours string }{
 
 // The dialect, the names, the types and the times are those that DuckDB finds.
 func TestDetectsCSVAsDuckDB(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	db, err := duckdb.Open()
 	if err != nil {
 		t.Fatal(err)

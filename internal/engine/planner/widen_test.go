@@ -8,11 +8,12 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
 // The widenings come from a worker that may be hostile.
 func TestOnlyWiderTypesApplyToGuessedColumns(t *testing.T) {
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	if err := os.WriteFile("a.csv", []byte("a,b,c,d\n1,1.5,1,1\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}

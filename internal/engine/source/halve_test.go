@@ -56,7 +56,7 @@ func TestHalvesHaveEachRecordOnce(t *testing.T) {
 		header, end := rapid.Bool().Draw(r, "header"), rapid.SampledFrom([]string{"", ".gz", ".zst"}).Draw(r, "compression")
 		var paths []string
 		for i := range rapid.IntRange(1, 3).Draw(r, "files") {
-			text := rapid.SampledFrom([]string{"", "\ufeff"}).Draw(r, "mark") + "a,a\n" + awkward(r)
+			text := rapid.SampledFrom([]string{"", "\ufeff"}).Draw(r, "mark") + "a,a\n" + quotedText(r)
 			if end != "" {
 				text = string(compressions[end](text))
 			}
@@ -283,7 +283,7 @@ func parquetOf(t *testing.T, n int) string {
 	return out.String()
 }
 
-// awkward draws CSV text of which much is quotes, newlines and delimiters.
-func awkward(r *rapid.T) string {
+// quotedText draws CSV text of which much is quotes, newlines and delimiters.
+func quotedText(r *rapid.T) string {
 	return rapid.StringMatching(`((a|"|"|,|\n| |"x\ny"|,"|"\n|\r\n){0,60}\n?)`).Draw(r, "text")
 }

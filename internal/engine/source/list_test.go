@@ -10,12 +10,13 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
 // tree makes a folder with files, and moves there.
 func tree(t *testing.T, paths ...string) {
 	t.Helper()
-	t.Chdir(t.TempDir())
+	t.Chdir(awkward.Folder(t))
 	for _, p := range paths {
 		write(t, p, p)
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream"
@@ -105,7 +106,8 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	})
 
 	from, to := &sources.Kafka{Of: &pb.Kafka{Brokers: cluster.ListenAddrs(), Topics: []string{"t"}}, JSON: true}, &table{random: rand.New(rand.NewPCG(1, 1))}
-	step := following(t, &pb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", &pb.Follow{}, from, stream.Deps{
+	follow := &pb.Follow{Latency: durationpb.New(2 * time.Second)} // few epochs
+	step := following(t, &pb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
 		Every:  40 * time.Second,
 		Source: func() (sources.Source, error) { return from, nil },
 		Sink:   func() (sinks.Sink, error) { return &writer{table: to}, nil },

@@ -76,17 +76,21 @@ func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
 	return ""
 }
 
-// FormatHint suggests --format if the input was read as plain lines and a query therefore failed to find
-// its columns. Otherwise it returns "". The spec may be nil.
+// FormatHint suggests --format if a query failed to find its columns because the input was read as
+// lines, or because it was not. Otherwise it returns "". The spec may be nil.
 func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
-	if spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED || !strings.Contains(f.GetMessage(), `Candidate bindings: "line"`) {
-		return ""
-	}
 	input := "the input"
 	if readsStdin {
 		input = "standard input"
 	}
-	return input + " was read as lines of text: set its format with --format csv or --format json"
+	switch {
+	case spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED:
+	case strings.Contains(f.GetMessage(), `Candidate bindings: "line"`):
+		return input + " was read as lines of text: set its format with --format csv or --format json"
+	case strings.Contains(f.GetMessage(), `column "line" not found`):
+		return "to get each line of " + input + " in the column line, add --format lines"
+	}
+	return ""
 }
 
 // unseenPath matches the errors of a worker that may not read a path, or that doesn't find it.

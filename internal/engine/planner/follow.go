@@ -60,7 +60,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
 		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(),
 	}
-	p.noteUnfollowed(ctx)
+	p.noteUnfollowed(ctx, of)
 	note := p.source.Note
 	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(rename(sentence)) }}
 	p.source.AsLines = of.GetKafka() != nil   // a topic has no header
@@ -97,13 +97,13 @@ func (p *planner) follow(ctx context.Context) (err error) {
 
 // noteUnfollowed counts the existing files that a stream skips: those that any job does, and compressed
 // ones, which only a finite input can have.
-func (p *planner) noteUnfollowed(ctx context.Context) {
-	files, _ := source.ListNames(ctx, p.spec.GetSource(), p.source) // a pattern may match nothing yet
+func (p *planner) noteUnfollowed(ctx context.Context, of *pb.Source) {
+	files, _ := source.ListNames(ctx, of, p.source) // a pattern may match nothing yet
 	files = slices.DeleteFunc(files, func(f *pb.Fragment) bool {
 		compression, _ := api.CompressionOf(f.GetPath())
 		return compression == pb.Compression_COMPRESSION_UNSPECIFIED
 	})
-	if finite := p.spec.GetFollow().GetUntil() != "" || p.spec.GetSource().GetKafka() != nil; len(files) > 0 && !finite {
+	if finite := p.spec.GetFollow().GetUntil() != "" || of.GetKafka() != nil; len(files) > 0 && !finite {
 		p.source.Note(fmt.Sprintf("%s%s, such as %s: only --until now reads them", api.SkipNotePrefix, plural(int64(len(files)), "compressed file"), files[0].GetName()))
 	}
 }

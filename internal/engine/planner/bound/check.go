@@ -2,6 +2,7 @@ package bound
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 )
 
@@ -46,6 +47,9 @@ type checker struct {
 
 // ErrUnread is the reason for a query that names a table, and has no need to scan it.
 var ErrUnread = errors.New("its answer doesn't depend on the records")
+
+// ErrVaries ends the reason for a query with a subquery that must run only once.
+var ErrVaries = errors.New("could give each batch other rows")
 
 // Check returns why the batches of a choice would not give the query's answer, or nil if they would.
 func (p *Plan) Check(choice Choice) error {
@@ -112,7 +116,7 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 	case err != nil:
 		return nil, err
 	case len(shares) == 0 && c.varies(o) != "":
-		return nil, errors.New(c.varies(o) + " could give each batch other rows")
+		return nil, fmt.Errorf("%s %w", c.varies(o), ErrVaries)
 	case len(shares) > 0 && slices.ContainsFunc(o.groups, func(group []columnID) bool { return len(shares) > 1 || !c.within(shares[0], group) }):
 		return nil, errors.New(groupers[o.name] + " needs all records at once")
 	}

@@ -64,7 +64,7 @@ func inputNumber(query node) int { return slices.IndexFunc(tablesBelow(query), i
 func checkArguments(query node) error {
 	for n := range objects(query) {
 		if kind(n) == "TABLE_FUNCTION" && anywhere(n, isVolatile) {
-			return unsplittable(volatileCalls(n)[0] + "() could give each batch other rows")
+			return unsplittable(volatileCalls(n)[0] + "() " + bound.ErrVaries.Error())
 		}
 	}
 	return nil

@@ -98,6 +98,14 @@ func TestSubqueriesThatMustRunOnce(t *testing.T) {
 	}
 }
 
+func TestStreamsRefuseASubqueryThatMustRunOnce(t *testing.T) {
+	w := openWorld(t)
+	_, err := Derive(t.Context(), w.db, "FROM input WHERE g IN (FROM range(9) USING SAMPLE 3)", Table{Columns: w.columns, Endless: true})
+	if err == nil || !strings.Contains(err.Error(), "save the subquery's result") {
+		t.Error(err)
+	}
+}
+
 // TestVolatileFunctions finds the functions that an upgrade of DuckDB adds, and macros that hide one.
 func TestVolatileFunctions(t *testing.T) {
 	rows, err := openWorld(t).db.Rows(t.Context(), `SELECT DISTINCT function_name, coalesce(macro_definition, '') FROM duckdb_functions()

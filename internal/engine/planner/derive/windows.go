@@ -2,6 +2,7 @@ package derive
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -30,11 +31,15 @@ type Window struct {
 	ReadsClock bool
 }
 
-// groups returns the groups of a query over input; nil if a row may depend on several groups.
+// groups returns the groups of a query over input; nil if a row may depend on several groups. It refuses a
+// subquery that must run only once.
 func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 	plan, err := d.boundPlan(ctx, root)
 	if err != nil {
 		return nil, ctx.Err()
+	}
+	if err := plan.CheckSplit(inputNumber(root)); errors.Is(err, bound.ErrVaries) {
+		return nil, refuse("%v, and a stream can't compute a subquery only once: save the subquery's result in a file, and read that", err)
 	}
 	s := rootSpot(root, plan)
 	if s.bound.Records == nil || s.bound.Records.CheckSplit(inputNumber(root)) != nil || combinesGroups(s.bound) {

@@ -36,6 +36,7 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/supervisor"
@@ -119,6 +120,8 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	if supervisor.IsChild() {
 		return a.childMain(ctx)
 	}
+	// A client that parses a query must not go on beside a statement that eats its memory.
+	duckdb.DefaultLimits.Exceeded = func(err error) { os.Exit(a.report(usage("%w", err))) }
 	root := a.root()
 	defer func() { a.flushTraces() }()
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.

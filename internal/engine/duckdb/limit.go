@@ -22,7 +22,7 @@ type Limits struct {
 	Exceeded func(error)
 }
 
-// DefaultLimits apply without WithLimits. Usual statements take milliseconds.
+// DefaultLimits apply without WithLimits. Usual statements take milliseconds. A program may change them at its start.
 var DefaultLimits = Limits{Time: 10 * time.Second, MemoryBytes: 1 << 30}
 
 type limitsKey struct{}

@@ -3,6 +3,7 @@
 package describe
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/millrace/millrace/api"
@@ -79,12 +80,14 @@ func New(explained *pb.ExplainJobResponse, bytes int64) *Input {
 	if plan.GetFormat() == pb.Format_FORMAT_CSV {
 		in.CSV = dialectOf(plan.GetCsv())
 	}
-	timeFormats := map[string]string{}
+	// The result has the columns of *, but some in the types that carry them, such as VARCHAR for TIMETZ.
+	read := map[string]*pb.Column{}
 	for _, c := range plan.GetColumns() {
-		timeFormats[c.GetName()] = c.GetTimeFormat()
+		read[c.GetName()] = c
 	}
 	for _, c := range plan.GetResultColumns() {
-		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: timeFormats[c.GetName()]})
+		c = cmp.Or(read[c.GetName()], c)
+		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: c.GetTimeFormat()})
 	}
 	in.DistinctIsExact = bytes <= maxExactBytes
 	return in

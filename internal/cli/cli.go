@@ -117,6 +117,7 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	a.functions = registry
 	ctx, stop := a.untilSignal()
 	defer stop()
+	a.events.interrupt = ctx
 	if supervisor.IsChild() {
 		return a.childMain(ctx)
 	}
@@ -164,6 +165,27 @@ func (a *app) untilSignal() (context.Context, func()) {
 		os.Exit(second.status())
 	}()
 	return ctx, func() { cancel(nil) }
+}
+
+// errStuck is the error of abandonAfter.
+var errStuck = errors.New("it was still blocked after the signal")
+
+// abandonAfter runs a task that may block forever, and returns its error. Once ctx has ended, it waits
+// only for the given time. Then it returns errStuck, and leaves the task behind for the process to exit.
+func abandonAfter(ctx context.Context, grace time.Duration, task func() error) error {
+	done := make(chan error, 1)
+	go func() { done <- task() }()
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+	}
+	select {
+	case err := <-done:
+		return err
+	case <-time.After(grace):
+		return errStuck
+	}
 }
 
 // interrupted is the error for a SIGINT or SIGTERM. It is the cause of the context that the signal

@@ -234,11 +234,20 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	if err != nil {
 		return failed(err)
 	}
-	if err := s.Run(ctx); err != nil && ctx.Err() == nil {
+	switch err := abandonAfter(ctx, coordinatorStopTimeout, func() error { return s.Run(ctx) }); {
+	case errors.Is(err, errStuck):
+		// This is as safe as a crash. The message goes to the log, which doesn't wait for a stalled reader.
+		logger.Error("the coordinator hangs, and exits without a clean stop", "waited", coordinatorStopTimeout)
+		return &exitError{status: statusFailed}
+	case err != nil && ctx.Err() == nil:
 		return failed(err)
 	}
 	return nil
 }
+
+// coordinatorStopTimeout is how long a coordinator may take to stop after a signal. It is shorter than
+// the 30 seconds after which Kubernetes kills a process.
+const coordinatorStopTimeout = 25 * time.Second
 
 // startupValue is a named value that a coordinator or a worker prints when it starts, such as its
 // address.

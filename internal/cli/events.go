@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -23,8 +24,9 @@ import (
 // holds the outcome. That event is written even if the command fails before the job starts or after the
 // job ends.
 type eventLog struct {
-	path   string // empty without --events
-	opened bool   // true once openEvents was called, even if opening the file failed
+	path      string          // empty without --events
+	opened    bool            // true once openEvents was called, even if opening the file failed
+	interrupt context.Context // cancelled by the first signal
 
 	mu      sync.Mutex
 	file    *flagFile   // nil before openEvents, and again after the end event
@@ -98,8 +100,21 @@ func (l *eventLog) write(event *pb.Event) {
 		if job := event.GetProgress(); job != nil {
 			l.summary = &pb.Summary{Job: job}
 		}
-		l.err = view.WriteJSONLine(l.file, event)
+		l.err = l.writeLine(l.file, event)
 	}
+}
+
+// writeLine writes one event. The write blocks if the file is a pipe that is full. After a signal,
+// writeLine gives up, so that a reader who has stopped reading can't keep the command alive.
+func (l *eventLog) writeLine(file *flagFile, event *pb.Event) error {
+	var line bytes.Buffer
+	if err := view.WriteJSONLine(&line, event); err != nil {
+		return err
+	}
+	return abandonAfter(l.interrupt, exitTimeout, func() error {
+		_, err := line.WriteTo(file)
+		return err
+	})
 }
 
 // end writes the last event and closes the file. The event holds the job's summary and the given error.
@@ -112,24 +127,22 @@ func (l *eventLog) end(err error) error {
 	}
 	file := l.file
 	l.file = nil
+	if errors.Is(l.err, errStuck) { // a write is still blocked, perhaps in the middle of its line
+		return l.err
+	}
 	end := &pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_End{End: withError(l.summary, err)}}
-	return cmp.Or(l.err, view.WriteJSONLine(file, end), file.Close())
+	writeErr := l.writeLine(file, end)
+	if errors.Is(writeErr, errStuck) {
+		return writeErr
+	}
+	return cmp.Or(l.err, writeErr, file.Close())
 }
 
-// exitTimeout limits how long the process waits to write its last event when a second signal forces
-// it to exit. The write can block if --events names a pipe that is full.
+// exitTimeout is how long the write of an event may block after a signal.
 const exitTimeout = time.Second
 
-// endBeforeExit writes the last event just before a signal makes the process call os.Exit. It gives
-// up after exitTimeout.
-func (l *eventLog) endBeforeExit(signal interrupted) {
-	written := make(chan error, 1)
-	go func() { written <- l.end(&exitError{signal.status(), signal}) }()
-	select {
-	case <-written:
-	case <-time.After(exitTimeout):
-	}
-}
+// endBeforeExit writes the last event just before a second signal makes the process call os.Exit.
+func (l *eventLog) endBeforeExit(signal interrupted) { _ = l.end(&exitError{signal.status(), signal}) }
 
 // withError returns a copy of the summary, and sets the copy's error fields from err. A nil summary
 // counts as empty. If err is nil, the fields are cleared. If err is an exitError without a message, the

@@ -4,6 +4,8 @@ package cli
 
 import (
 	"bufio"
+	"context"
+	"errors"
 	"io"
 	"os"
 	"os/exec"
@@ -12,6 +14,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -141,7 +145,7 @@ func TestEventsEndBeforeAForcedExit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	log := &eventLog{file: file}
+	log := &eventLog{interrupt: t.Context(), file: file}
 	progress := &pb.Event{Kind: &pb.Event_Progress{Progress: &pb.Job{Id: "j"}}}
 	log.write(progress)
 	log.end(&exitError{130, interrupted{os.Interrupt}})
@@ -192,4 +196,58 @@ func TestReportsHideEnvironmentValues(t *testing.T) {
 			t.Errorf("want the variable's name without its value:\n%s", text)
 		}
 	}
+}
+
+func TestARetryEmitsOnlyItsOwnProgramOutput(t *testing.T) {
+	c := newWorld(t, map[string]string{"a.txt": "a\n", "word": "first"}).cluster()
+	c.worker("w1")
+	command := `w=$(cat "$(dirname "$MILLRACE_FILE")/word"); echo "$w" >&2; [ "$w" = second ]`
+	id := c.submit("--retries", "0", "--shell", "--command", command, "a.txt")
+	c.ask("watch", id, "--events", "first.jsonl")
+	c.write("word", "second")
+	c.want(c.ask("retry", id, "--events", "second.jsonl"), 0, "")
+	first, second := c.events("first.jsonl").join(programOutput), c.events("second.jsonl").join(programOutput)
+	if first != "first\n" || second != "second\n" {
+		t.Errorf("the job printed %q, and its retry %q", first, second)
+	}
+}
+
+func TestOneSignalEndsACommandWhoseEventsAreNotRead(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "a\n"})
+	from, to, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer from.Close()
+	cmd := w.command("run", "--events", "/dev/fd/3", "--shell", "--command", "yes >&2", "a.txt")
+	cmd.ExtraFiles = []*os.File{to}
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	to.Close()
+	for lines := bufio.NewScanner(from); lines.Scan() && !strings.Contains(lines.Text(), "program_output"); {
+	}
+	if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
+		t.Fatal(err)
+	}
+	if _ = cmd.Wait(); cmd.ProcessState.ExitCode() != 143 {
+		t.Errorf("the command ends with %v", cmd.ProcessState)
+	}
+}
+
+func TestABlockedTaskIsAbandonedOnlyAfterASignal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		slow := func() error { <-time.After(time.Hour); return io.EOF }
+		if err := abandonAfter(ctx, time.Second, slow); !errors.Is(err, io.EOF) {
+			t.Errorf("without a signal: %v", err)
+		}
+		cancel()
+		if err := abandonAfter(ctx, time.Second, slow); !errors.Is(err, errStuck) {
+			t.Errorf("after a signal: %v", err)
+		}
+		if err := abandonAfter(ctx, 2*time.Hour, slow); !errors.Is(err, io.EOF) {
+			t.Errorf("within the grace: %v", err)
+		}
+	})
 }

@@ -282,7 +282,32 @@ func (r *run) followLogs(calls context.Context, id string) {
 			r.notef("the programs' output is incomplete: %v", err)
 		}
 		for _, entry := range page.GetEntries() {
-			r.emitProgramOutput(entry)
+			if !r.earlierOutput[keyOf(entry)] {
+				r.emitProgramOutput(entry)
+			}
 		}
 	}
+}
+
+// logKey identifies an entry of a job's log.
+type logKey struct {
+	worker    string
+	batch     uint64
+	unixNanos int64
+}
+
+func keyOf(entry *pb.LogEntry) logKey {
+	return logKey{entry.GetWorker(), entry.GetBatch(), entry.GetTime().AsTime().UnixNano()}
+}
+
+// logEntries returns the entries that a job's log has now. It ignores an error: the entries that it then
+// misses are only emitted twice.
+func logEntries(ctx context.Context, client *api.Client, id string) map[logKey]bool {
+	entries := map[logKey]bool{}
+	for page := range client.Logs(ctx, id, false) {
+		for _, entry := range page.GetEntries() {
+			entries[keyOf(entry)] = true
+		}
+	}
+	return entries
 }

@@ -57,6 +57,8 @@ type run struct {
 	latest  atomic.Pointer[pb.Job] // the job's last known status
 	// The job is done, but its result didn't reach Output.
 	undelivered bool
+	// earlierOutput is the programs' output from before a retry, which is not emitted again.
+	earlierOutput map[logKey]bool
 
 	emitting sync.Mutex
 	ended    bool // the final event was emitted, so later events are dropped
@@ -86,6 +88,9 @@ func Follow(ctx context.Context, client *api.Client, id string, o Options) error
 func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Options) error {
 	r := newRun(client, nil, o)
 	r.started = time.Now()
+	if wait && r.WantProgramOutput {
+		r.earlierOutput = logEntries(ctx, client, id)
+	}
 	retry, err := client.Retry(ctx, id)
 	if err != nil {
 		return r.end(ctx, orInterrupted(ctx, err))

@@ -27,7 +27,7 @@ func TestQueriesAsArguments(t *testing.T) {
 func TestFilesThatWorkersCannotSeeNameUpload(t *testing.T) {
 	needSQL(t)
 	elsewhere := newSerialWorld(t, map[string]string{"a.csv": "n\n1\n"}).dir
-	c := newWorld(t, map[string]string{"b.csv": "n\n1\n", "q.sql": "FROM input"}).cluster()
+	c := newWorld(t, map[string]string{"b.csv": "n\n1\n", "q.sql": "SELECT n FROM input"}).cluster()
 	c.worker("w")
 	c.want(c.ask("submit", "--wait", "q.sql", elsewhere+"/a.csv"), 1, "", "--data-root", "--upload")
 	c.want(c.ask("submit", "--wait", "q.sql", elsewhere+"/a.csv", "--upload"), 0, "n\n1\n")

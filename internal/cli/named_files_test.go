@@ -129,6 +129,12 @@ func TestNamedFilesOnACluster(t *testing.T) {
 	c.want(c.ask("submit", "--wait", "--upload", "--sql", joined), 0, answer(joined))
 	scanned := "SELECT secret, count(n) AS k FROM '" + outside + "/*.csv' FULL JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL"
 	c.want(c.ask("submit", "--wait", "--upload", "--partitions", "2", "--sql", scanned), 0, answer(scanned))
+	const defined = "CREATE MACRO twice(x) AS 2 * x; "
+	called := "SELECT twice(n) AS k, s FROM read_csv(['" + outside + "/1.csv', '" + outside + "/k.csv'], names = ['n', 's'], header = true) ORDER BY ALL"
+	c.want(c.ask("submit", "--wait", "--upload", "--sql", defined+called), 0, "k,s\n2,a\n4,b\n")
+	c.want(c.ask("submit", "--wait", "--sql", defined+called), 1, "", "outside")
+	c.want(c.ask("submit", "--wait", "--sql", defined+"SELECT twice(21) AS n"), 0, "n\n42\n")
+	c.want(c.ask("submit", "--wait", "--sql", "SELECT twice(21)"), 1, "", "twice does not exist") // the worker has kept nothing
 	// The first name has a Kelvin sign. As for DuckDB, the second name is no table, but a file.
 	hidden := "SELECT 1 FROM input, \"" + outside + "/\u212a.csv\", (FROM VALUES (1) v(x), \"" + outside + "/k.csv\") WHERE missing"
 	c.want(c.ask("submit", "--wait", "--table", outside+"/\u212a.csv=customers.csv", "--sql", hidden, "customers.csv"), 1, "", "outside")

@@ -22,7 +22,7 @@ func TestReaderFunctionsGiveDuckDBsAnswer(t *testing.T) {
 		`SELECT *, typeof(id) AS t FROM read_csv('bare.csv', columns = {'id': 'TINYINT', 'the name': 'VARCHAR'}, auto_detect = false)
 			JOIN read_csv_auto('bare.csv', names = ['id'], header := false, types = ['TINYINT']) USING (id), read_csv('latin.csv', encoding = 'latin-1') ORDER BY id`,
 		`SELECT *, typeof(s.a) AS t FROM read_csv('short.csv', null_padding = true, all_varchar = true) s,
-			read_csv('bad.csv', ignore_errors = true, dtypes = {'a': 'INT'}, delim = ',', header = 1) b(x, y) ORDER BY ALL`,
+			read_csv('bad.csv', ignore_errors = true, dtypes = {'a': 'INT'}, delim = ',', escape = '', header = 1) b(x, y) ORDER BY ALL`,
 		`SELECT * REPLACE (parse_filename(filename) AS filename) FROM read_csv(['more.csv', 'customers.csv'], union_by_name = true, filename = true) ORDER BY ALL`,
 		`SELECT * REPLACE (parse_filename(f) AS f) FROM read_json('e.jsonl', columns = {a: 'DOUBLE'}, format = 'newline_delimited', filename = 'f')
 			JOIN read_json_auto('list.json', format = 'array', records = true) USING (a), read_csv('lands/a.csv.gz', compression = 'gzip') ORDER BY ALL`,

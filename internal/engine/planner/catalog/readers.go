@@ -187,7 +187,7 @@ func optionsOf(f pb.Format) map[string]option {
 	add("decimal_separator", text(func(r *reader, s string) { r.csv().Decimal = &s }))
 	add("delim sep delimiter", text(func(r *reader, s string) { r.csv().Delimiter = new(strings.ReplaceAll(s, `\t`, "\t")) }))
 	add("encoding", text(func(r *reader, s string) { r.source.Encoding = s }))
-	add("escape", text(func(r *reader, s string) { r.csv().Escape = &s }))
+	add("escape", text(setEscape))
 	add("header", boolean(func(r *reader, b bool) { r.csv().Header = &b }))
 	add("max_line_size maximum_line_size", recordBytes)
 	add("names column_names", func(r *reader, v script.Value) error { r.csv().Names = v.Texts(); return nil })
@@ -244,6 +244,12 @@ func oneOf(advice string, allowed ...string) option {
 			return nil
 		}
 		return fmt.Errorf("has an unsupported value: leave it out; %s", advice)
+	}
+}
+
+func setEscape(r *reader, escape string) {
+	if escape != "" { // the default, a doubled quote, reads text without escapes too
+		r.csv().Escape = &escape
 	}
 }
 

@@ -267,8 +267,12 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 		}
 	}
 	for opener, columns := range passed {
-		changed[opener] = "(SELECT __body.* FROM (SELECT " + strings.Join(columns, ", ") + "), ("
-		changed[m.token(opener).last] = ") AS __body)"
+		from, closer := " FROM (SELECT "+strings.Join(columns, ", ")+")", m.token(opener).last
+		if m.is(opener-1, "array") { // a join would lose the order of its rows
+			changed[opener-1], changed[closer] = "(SELECT ARRAY", ")"+from+")"
+		} else {
+			changed[opener], changed[closer] = "(SELECT __body.*"+from+", (", ") AS __body)"
+		}
 	}
 	return m.oneLine(m.body, changed), nil
 }

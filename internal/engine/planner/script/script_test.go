@@ -100,6 +100,7 @@ func TestScriptsGiveDuckDBsAnswer(t *testing.T) {
 		{"CREATE MACRO field(p) AS p.k; CREATE MACRO pack(k) AS {k: k}", "SELECT field(pack(a)) FROM t"},
 		{"CREATE MACRO member(j) AS j -> 'k'", `SELECT member('{"k": 1}'::JSON)`},
 		{"CREATE MACRO name_of(i) AS (SELECT name FROM u WHERE a = i)", "SELECT a, name_of(a), name_of(a + 1), name_of(4) FROM t ORDER BY a"},
+		{"CREATE MACRO names(i) AS ARRAY(SELECT name FROM u WHERE a > i ORDER BY name)", "SELECT names(a) FROM t ORDER BY a"},
 		{"CREATE MACRO known(i) AS i IN (SELECT a FROM u WHERE a <= i) OR EXISTS (FROM u WHERE a = 4 * i)", "SELECT a, known(a) FROM t ORDER BY a"},
 		{"CREATE MACRO add_all(v, n) AS list_transform(v, a -> a + n)", "SELECT add_all(l, a) FROM t"},
 		{"CREATE MACRO add_all(v, n) AS list_transform(v, lambda a: {a: a + n})", "SELECT add_all(l, a) FROM t"},

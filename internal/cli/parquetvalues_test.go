@@ -68,5 +68,6 @@ func TestFolderColumnsHaveTheirTypes(t *testing.T) {
 		w.want(w.run("", "run", "-q", "--sql", query, format), 0, "p,k\n"+want+"\n")
 		w.want(w.run("", "run", "-q", "--sql", query, format, "--types", "p VARCHAR, k TINYINT"), 0, "p,k\n9.5,TINYINT\n")
 	}
+	w.want(w.run("", "run", "--sql", query, "parquet", "--types", "p INTEGER"), 1, "", `the column "p" has "10.25", which doesn't fit the type INTEGER`)
 	w.want(w.run("", "run", "--sql", query, "parquet", "--types", "n DOUBLE"), 1, "", "the columns of folders, and n is not one of these")
 }

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -82,7 +83,7 @@ func newTrip(t *testing.T) *trip {
 		if other, ok := storable[c.GetName()]; ok {
 			texts = other
 		}
-		list := strings.ReplaceAll(duckdb.QuoteString(texts[0])+", "+duckdb.QuoteString(texts[1]), "\x00", "' || chr(0) || '")
+		list := duckdb.QuoteString(texts[0]) + ", " + duckdb.QuoteString(texts[1])
 		r.all += fmt.Sprintf("CAST([%s][n] AS %s) AS %s, ", list, c.GetType(), duckdb.QuoteName(c.GetName()))
 	}
 	r.all += moreTypes + " FROM input"
@@ -258,23 +259,14 @@ func TestRoundTripOnACluster(t *testing.T) {
 }
 
 func TestRoundTripThroughFolderNames(t *testing.T) {
+	longtest.Skip(t)
 	r := newTrip(t)
-	common := []string{"bool", "double", "dec_18_6", "timestamp_tz", "date", "texts", "uuid", "small_enum", "interval", "nonfinite"}
-	keys := r.without(append([]string{"bignum", "medium_enum"}, uncarried...)...) // BIGNUM's text is too long for a name
-	keys = slices.DeleteFunc(keys, func(c *pb.Column) bool {
-		long := r.inDuckDB("SELECT max(strlen(url_encode(CAST(" + duckdb.QuoteName(c.GetName()) + " AS VARCHAR)))) > 200 FROM original")
-		return !longtest.Enabled() && !slices.Contains(common, c.GetName()) || long[0] == "true"
-	})
+	tooLong := r.inDuckDB("SELECT name FROM (UNPIVOT (SELECT CAST(COLUMNS(*) AS VARCHAR) FROM original) ON COLUMNS(*)) WHERE strlen(url_encode(value)) > 200")
 	const mostKeys = 10
-	for chunk := range slices.Chunk(keys, mostKeys) {
-		var names []string
-		for _, c := range chunk {
-			names = append(names, c.GetName())
-		}
-		format := []string{"parquet", "arrow"}[len(r.list("."))%2]
-		out := format + "-" + names[0]
-		r.query(r.only(chunk), "n.csv", "--batches=2", "-o", out, "--output-format", format, "--partition-by", strings.Join(names, ","))
-		r.readBack(chunk, false, out)
+	for i, keys := range slices.Collect(slices.Chunk(r.without(slices.Concat(tooLong, uncarried)...), mostKeys)) {
+		as, out := []string{"parquet", "arrow"}[i%2], fmt.Sprint("out", i)
+		r.query(r.only(keys), "n.csv", "--batches=2", "-o", out, "--output-format", as, "--partition-by", strings.Join(format.NamesOf(keys), ","))
+		r.readBack(keys, false, out)
 	}
 }
 

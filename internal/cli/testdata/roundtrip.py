@@ -70,14 +70,15 @@ same = {
     "date64": pa.array([dt.date.min, dt.date.max, None], pa.date64()),
     "seconds": pa.array([dt.time.min, dt.time(23, 59, 59), None], pa.time32("s")),
     "milliseconds": pa.array([dt.time.min, dt.time(23, 59, 59, 999000), None], pa.time32("ms")),
-    "zoned": pa.array([moment, moment, None], pa.timestamp("s", "Asia/Tokyo")),
-    "offset": pa.array([moment, moment, None], pa.timestamp("ms", "+05:30")),
+    "utc": pa.array([moment, moment, None], pa.timestamp("us", "UTC")),
     "nothing": pa.nulls(3),
     "uuid": pa.array([uuid.UUID(int=0).bytes, uuid.UUID(int=2**128 - 1).bytes, None], pa.uuid()),
     "json": pa.array(['{"a":1}', "[]", None], pa.json_()),
     "bool8": pa.ExtensionArray.from_storage(pa.bool8(), pa.array([0, 1, None], pa.int8())),
 }
 noted = {
+    "zoned": pa.array([moment, moment, None], pa.timestamp("s", "Asia/Tokyo")),
+    "offset": pa.array([moment, moment, None], pa.timestamp("ms", "+05:30")),
     "wide": pa.array([Decimal("1.50"), Decimal("-2.25"), None], pa.decimal256(39, 2)),
     "wide_list": pa.array([[Decimal("1.50")], [], None], pa.list_(pa.decimal256(60, 2))),
     "nanoseconds": pa.array([1000, -1000, None], pa.timestamp("ns", "UTC")),

@@ -88,9 +88,13 @@ func KindOf(err error) (Kind, bool) {
 	return 0, false
 }
 
-// QuoteString returns a SQL string literal.
+// QuoteString returns a SQL string literal, or an expression if the text has a NUL, which would end the query.
 func QuoteString(text string) string {
-	return "'" + strings.ReplaceAll(text, "'", "''") + "'"
+	quoted := "'" + strings.ReplaceAll(text, "'", "''") + "'"
+	if strings.Contains(text, "\x00") {
+		return "(" + strings.ReplaceAll(quoted, "\x00", "' || chr(0) || '") + ")"
+	}
+	return quoted
 }
 
 // QuoteName returns a quoted SQL identifier.

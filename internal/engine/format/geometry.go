@@ -29,7 +29,7 @@ func BareGeometry(f arrow.Field) arrow.Field {
 // isGeometry reports whether a field has geometries as well-known binary (WKB), as DuckDB exports them.
 func isGeometry(f arrow.Field) bool {
 	name, _ := f.Metadata.GetValue(extensionKey)
-	return name == wkbExtension && arrow.IsBaseBinary(f.Type.ID())
+	return name == wkbExtension && TypeName(f.Type) == "BLOB"
 }
 
 // crsOf returns the coordinate system of a field of geometries; nil if it has none.

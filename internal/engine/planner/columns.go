@@ -3,6 +3,7 @@ package planner
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -123,9 +124,19 @@ func (b *builder) noteLosses() {
 		return
 	}
 	for _, c := range b.columns {
-		i := slices.IndexFunc(b.sniffed.Shapes, func(s *source.Shape) bool { return s.Losses[c.GetName()] != "" })
-		if inResult := len(b.flow.columns) == 0 || format.Find(b.flow.columns, c.GetName()) != nil; i >= 0 && inResult {
-			b.source.Note(api.ChangeNote(c.GetName(), b.sniffed.Shapes[i].Losses[c.GetName()]))
+		name := c.GetName()
+		if len(b.flow.columns) > 0 && format.Find(b.flow.columns, name) == nil {
+			continue
+		}
+		for _, shape := range b.sniffed.Shapes {
+			lost := shape.Losses[name]
+			if zone := shape.Zones[name]; zone != "" && zone != b.spec.GetTimeZone() {
+				lost = cmp.Or(lost, fmt.Sprintf("has the time zone %.60q, and is read in the job's (--time-zone)", zone))
+			}
+			if lost != "" {
+				b.source.Note(api.ChangeNote(name, lost))
+				break
+			}
 		}
 	}
 }
@@ -192,7 +203,7 @@ func (p *planner) retype(ctx context.Context) error {
 		i := slices.IndexFunc(p.plan.Columns, func(known *pb.Column) bool { return sqlname.Equal(known.GetName(), c.GetName()) })
 		switch {
 		case p.fromFolders(c.GetName()):
-			p.declaredFolders = append(p.declaredFolders, c)
+			err = cmp.Or(err, p.declareFolder(ctx, c))
 		case !isText && (i >= 0 || p.defaults.GetTypes() != p.spec.GetSource().GetTypes()):
 			return processor.Fatal("source.types is for CSV, JSON and the columns of folders, and %s is not one of these: the input is %s",
 				c.GetName(), api.ShortName(p.plan.GetFormat()))

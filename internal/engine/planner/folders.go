@@ -49,11 +49,10 @@ func folderKeys(src *pb.Source, fragments []*pb.Fragment) (common []string) {
 // folderType returns the type of a column that folders are named after: the job's, or the one that Millrace
 // has recorded in the files, or else a guess from the names.
 func (p *planner) folderType(ctx context.Context, name string) string {
-	src := p.spec.GetSource()
 	if declared := format.Find(p.declaredFolders, name); declared != nil {
 		return declared.GetType()
 	}
-	if src.GetAllText() {
+	if p.spec.GetSource().GetAllText() {
 		return "VARCHAR"
 	}
 	if typ := p.recorded(func(s *source.Shape) string { return s.Folders[name] }); typ != "" && derive.IsTypeName(typ) {
@@ -61,13 +60,26 @@ func (p *planner) folderType(ctx context.Context, name string) string {
 			return columns[0].GetType()
 		}
 	}
-	var values []string
+	return reader.FolderType(p.folderValues(name))
+}
+
+// folderValues returns the values of a column in the names of folders, without NULLs.
+func (p *planner) folderValues(name string) (values []string) {
 	for _, f := range p.plan.GetFragments() {
-		if value, ok := format.PlaceValue(placeOf(src, f), name); ok {
+		if value, ok := format.PlaceValue(placeOf(p.spec.GetSource(), f), name); ok {
 			values = append(values, value)
 		}
 	}
-	return reader.FolderType(values)
+	return slices.Compact(values)
+}
+
+// declareFolder gives a folder's column the job's type, if all its values fit that.
+func (p *planner) declareFolder(ctx context.Context, c *pb.Column) error {
+	if err := p.queries.CheckTexts(ctx, c, p.folderValues(c.GetName())); err != nil {
+		return processor.Fatal("source.types: in the names of folders, %s", strings.TrimPrefix(err.Error(), "Invalid Input Error: "))
+	}
+	p.declaredFolders = append(p.declaredFolders, c)
+	return nil
 }
 
 // keepsOwn reports whether the files have a column that no folder of its name may replace. Only an

@@ -156,7 +156,7 @@ func FolderType(values []string) string {
 		return fmt.Sprintf("DECIMAL(%d,%d)", folderDigits, places(values[0]))
 	}
 	g := guess{rules: &guessRules{never: ^(asBigint | asMoment)}}
-	for _, value := range slices.Compact(values) {
+	for _, value := range values {
 		g.add([]byte(value))
 	}
 	typ, _ := g.result()

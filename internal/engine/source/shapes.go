@@ -32,6 +32,8 @@ type Shape struct {
 	Folders map[string]string
 	// Losses say what a query loses of some columns, by name: see format.LostOnReading.
 	Losses map[string]string
+	// Zones has the time zones of timestamp columns, by name, unless they are UTC.
+	Zones map[string]string
 }
 
 // nullType is the type of a column without values. The type in another file replaces it.
@@ -119,11 +121,17 @@ func columnAt(columns []*pb.Column, name string) int {
 // shape returns the one Shape of all files with the same columns and marks. Own is the schema that the
 // file's writer has recorded.
 func (s *sniffer) shape(key string, schema, own *arrow.Schema, plain bool) *Shape {
-	shape := &Shape{Columns: columnsOf(schema), Plain: plain, Marked: map[string]string{}, Folders: format.FolderTypes(own), Losses: map[string]string{}}
+	shape := &Shape{
+		Columns: columnsOf(schema), Plain: plain, Folders: format.FolderTypes(own),
+		Marked: map[string]string{}, Losses: map[string]string{}, Zones: map[string]string{},
+	}
 	for i, c := range shape.Columns {
 		c.WideDecimals = s.Format == pb.Format_FORMAT_PARQUET && format.AnyField(schema.Field(i), format.IsWideDecimal)
 		if lost := format.LostOnReading(schema.Field(i), s.Format); lost != "" {
 			shape.Losses[c.GetName()] = lost
+		}
+		if t, ok := schema.Field(i).Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
+			shape.Zones[c.GetName()] = t.TimeZone
 		}
 	}
 	for _, f := range own.Fields() {

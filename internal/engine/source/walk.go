@@ -42,7 +42,7 @@ func hidden(name string) bool { return name[0] == '.' || name[0] == '_' }
 
 // isOurs reports whether a hidden name is one that Millrace writes beside its results.
 func isOurs(name string) bool {
-	return name == "_SUCCESS" || strings.HasPrefix(name[1:], "millrace-") || strings.HasPrefix(name, "_progress-")
+	return strings.HasPrefix(name, "_SUCCESS") || strings.HasPrefix(name[1:], "millrace-") || strings.HasPrefix(name, "_progress-")
 }
 
 // hasMeta reports whether a path can be read as a pattern.

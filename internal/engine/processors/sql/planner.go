@@ -76,6 +76,16 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 	return columns, nil
 }
 
+// CheckTexts fails for a text that doesn't fit a column's type, or that a cast would round.
+func (p *Planner) CheckTexts(ctx context.Context, c *pb.Column, texts []string) error {
+	quoted := make([]string, len(texts))
+	for i, text := range texts {
+		quoted[i] = duckdb.QuoteString(text)
+	}
+	_, err := p.Rows(ctx, fmt.Sprintf("SELECT count(%s) FROM unnest(CAST([%s] AS VARCHAR[])) texts(v)", checked("v", c), strings.Join(quoted, ", ")))
+	return err
+}
+
 // DescribeParquet returns the columns of the first Parquet file, or those of all files if byName is
 // set.
 func (p *Planner) DescribeParquet(ctx context.Context, paths []string, byName bool) ([]*pb.Column, error) {

@@ -78,6 +78,8 @@ func checked(value string, c *pb.Column) string {
 	fits := fmt.Sprintf("TRY(CAST(%s AS %s) IS NULL) IS NOT NULL", value, c.GetType())
 	if finer != c.GetType() {
 		fits = fmt.Sprintf("TRY(CAST(CAST(%s AS %s) AS %s) IS NOT DISTINCT FROM CAST(%[1]s AS %[3]s))", value, c.GetType(), finer)
+		// A date may be outside the range of the finer type.
+		fits += fmt.Sprintf(" THEN %s WHEN TRY(CAST(CAST(%[1]s AS %[2]s) AS VARCHAR) = %[1]s)", value, c.GetType())
 	}
 	before, after := fmt.Sprintf("the column %q has \"", c.GetName()), fmt.Sprintf("\", which doesn't fit the type %.60s", c.GetType())
 	return fmt.Sprintf("CASE WHEN %s THEN %s ELSE error(%s || left(%[2]s, 60) || %[4]s) END", fits, value, duckdb.QuoteString(before), duckdb.QuoteString(after))

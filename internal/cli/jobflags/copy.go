@@ -13,7 +13,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/runner/output"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // takeCopy turns a COPY (…) TO in the last stage into the job's output, and leaves its query there.
@@ -65,7 +64,7 @@ func (c *copyTarget) set(v script.Value) (err error) {
 	var yes bool
 	switch v.Name {
 	case "format":
-		n, known := api.ParseEnum(c.format.Descriptor(), sqlname.Fold(v.Text))
+		n, known := api.ParseEnum(c.format.Descriptor(), strings.ToLower(v.Text))
 		if c.format = pb.Format(n); !known || c.format <= pb.Format_FORMAT_LINES {
 			return fmt.Errorf("is %q: write csv, json, parquet or arrow", v.Text)
 		}
@@ -79,7 +78,7 @@ func (c *copyTarget) set(v script.Value) (err error) {
 		}
 		c.csv.Delimiter = text[0]
 	case "compression", "codec":
-		c.compression = strings.NewReplacer("uncompressed", "none", "auto", "").Replace(sqlname.Fold(v.Text))
+		c.compression = strings.NewReplacer("uncompressed", "none", "auto", "").Replace(strings.ToLower(v.Text))
 	case "row_group_size":
 		if c.groupRows, err = strconv.ParseUint(strings.ReplaceAll(v.Text, "_", ""), 10, 31); err != nil || c.groupRows == 0 {
 			return fmt.Errorf("is %q: write a number of rows", v.Text)
@@ -96,7 +95,7 @@ func (c *copyTarget) set(v script.Value) (err error) {
 	default:
 		if only, fixed := fixedCopyOptions[v.Name]; !fixed {
 			return errors.New("is not supported: " + api.DidYouMean(v.Name, copyOptions, "the options are "+strings.Join(copyOptions, ", ")))
-		} else if !sqlname.Equal(v.Text, only) {
+		} else if !strings.EqualFold(v.Text, only) {
 			return fmt.Errorf("is supported only with its default, %q: leave it out", only)
 		}
 	}

@@ -25,7 +25,6 @@ func Locate(err error, query string) error {
 	}
 	if r.Position >= 0 && r.Position <= len(query) {
 		r.show(query)
-		r.Position = -1
 	}
 	return r
 }

@@ -1,0 +1,32 @@
+package planner
+
+import (
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+)
+
+func TestVerifyKnowsTheFilesThatAQueryNames(t *testing.T) {
+	if !duckdb.Built {
+		t.Skip("this build has no SQL")
+	}
+	const query = "CREATE VIEW v AS FROM read_csv('/data/a.csv'); SELECT '/data/b.csv' FROM v"
+	spec := &pb.JobSpec{Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: query}}}}
+	csv := func(name, path string) *pb.Table {
+		return &pb.Table{Name: name, Source: &pb.Source{Files: []string{path}, Format: pb.Format_FORMAT_CSV}}
+	}
+	for table, honest := range map[*pb.Table]bool{
+		csv("read_csv(/data/a.csv)", "/data/a.csv"): true,
+		csv("read_csv(/data/a.csv)", "/data/b.csv"): false,
+		csv("/data/b.csv", "/data/b.csv"):           false,
+		csv("", "/data/b.csv"):                      false,
+	} {
+		err := Verify(t.Context(), &pb.JobContext{Spec: spec, Plan: &pb.Plan{Table: table}}, Deps{Queries: sql.OpenPlanner})
+		if honest && err != nil || !honest && (err == nil || !strings.Contains(err.Error(), "does not match the job")) {
+			t.Errorf("%v: %v", table, err)
+		}
+	}
+}

@@ -105,7 +105,7 @@ func (l *eventLog) write(event *pb.Event) {
 }
 
 // writeLine writes one event. The write blocks if the file is a pipe that is full. After a signal,
-// writeLine gives up, so that a reader who has stopped reading can't keep the command alive.
+// writeLine gives up, so that a stalled reader can't keep the command alive.
 func (l *eventLog) writeLine(file *flagFile, event *pb.Event) error {
 	var line bytes.Buffer
 	if err := view.WriteJSONLine(&line, event); err != nil {

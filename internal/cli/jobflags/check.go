@@ -25,7 +25,7 @@ func Check(arg string) (api.Faults, error) {
 		if err != nil {
 			return nil, err
 		}
-		spec := queryOver([]string{Stdout}, q.Text) // the input is only named when the query runs
+		spec := queryOver([]string{"any.csv"}, q.Text) // the input is only named when the query runs
 		return q.placed(append(api.Check(spec), localFaults(spec)...)), nil
 	}
 	_, err := readJob(arg, localFaults)

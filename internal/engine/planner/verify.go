@@ -35,14 +35,10 @@ func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
 		if !ok {
 			return nil
 		}
-		t, isTable := m.Interface().(*pb.Table)
-		switch {
-		case !isTable:
-			return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
-		case !duckdb.Built && job.GetStage().GetInput() != pb.StageInput_STAGE_INPUT_SOURCE:
-			return nil // only a query could read the table
+		if t, ok := m.Interface().(*pb.Table); ok {
+			return verifyTable(t, job.GetSpec(), tables, deps)
 		}
-		return verifyTable(t, tables, deps)
+		return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
 	})
 }
 
@@ -141,7 +137,7 @@ func asksFor(s *pb.Stage, step proto.Message) bool {
 }
 
 // verifyTable checks that a table is one of the job's, and has only its own files.
-func verifyTable(t *pb.Table, tables func() ([]*pb.Table, error), deps Deps) error {
+func verifyTable(t *pb.Table, spec *pb.JobSpec, tables func() ([]*pb.Table, error), deps Deps) error {
 	onlyOutputs := t.GetSource() == nil && t.GetFiles() == nil && t.GetOfStages()
 	if onlyOutputs || proto.Equal(t, noTable()) {
 		return nil
@@ -151,7 +147,7 @@ func verifyTable(t *pb.Table, tables func() ([]*pb.Table, error), deps Deps) err
 	case err != nil:
 		return err
 	case !slices.ContainsFunc(given, func(g *pb.Table) bool { return g.GetName() == t.GetName() && proto.Equal(g.GetSource(), t.GetSource()) }):
-		if !duckdb.Built {
+		if !duckdb.Built && len(api.Queries(spec)) > 0 {
 			return processor.Unable("the job needs SQL to find the table %q, but %v", t.GetName(), duckdb.ErrNotBuilt)
 		}
 		return Forged("it reads a table %q", t.GetName())

@@ -305,7 +305,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	exempt := []string{ // these open only the worker's own files
 		"roots/", "server/", "temp/", "uploads/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
-		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go",
+		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go",
 	}
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")

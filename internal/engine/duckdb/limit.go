@@ -14,7 +14,7 @@ import (
 
 // Limits are the limits of each statement of an instance before DB.Lock.
 type Limits struct {
-	// Time is the longest duration; 0 for no limits at all.
+	// Time is the most processor time; 0 for no limits at all.
 	Time time.Duration
 	// MemoryBytes is how much the process's peak memory may grow; 0 for no limit.
 	MemoryBytes int64
@@ -38,6 +38,9 @@ func WithoutLimit(ctx context.Context) context.Context { return WithLimits(ctx, 
 
 // checkEvery is the interval at which the limits are checked.
 const checkEvery = 50 * time.Millisecond
+
+// patience is how many times longer than Limits.Time a statement may take on a busy machine.
+const patience = 4
 
 // watchdog applies the limits to the statements of one instance.
 type watchdog struct {
@@ -74,9 +77,9 @@ func (w *watchdog) run(ctx context.Context, do func()) error {
 
 // await waits for the end of a statement, and repeats its panic. It returns the limit that was exceeded first, or "".
 func (l Limits) await(done <-chan any) (exceeded string) {
-	check, before := time.NewTicker(checkEvery), peakMemory()
+	check, first := time.NewTicker(checkEvery), measure()
 	defer check.Stop()
-	for range l.Time / checkEvery { // counting leaves out the time for which the process was suspended
+	for spent, last := time.Duration(0), first; spent+checkEvery <= l.Time; {
 		select {
 		case panicked := <-done:
 			if panicked != nil {
@@ -85,19 +88,33 @@ func (l Limits) await(done <-chan any) (exceeded string) {
 			return ""
 		case <-check.C:
 		}
-		if l.MemoryBytes > 0 && peakMemory()-before > l.MemoryBytes {
+		now := measure()
+		if l.MemoryBytes > 0 && now.peakBytes-first.peakBytes > l.MemoryBytes {
 			return fmt.Sprintf("%d MiB", l.MemoryBytes>>20)
 		}
+		spent, last = spent+charge(now.busy-last.busy), now
 	}
 	return l.Time.String()
 }
 
-// peakMemory returns the most memory that the process has had, in bytes.
-func peakMemory() int64 {
-	var usage syscall.Rusage
-	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &usage) // it fails only for wrong arguments
-	if runtime.GOOS == "darwin" {
-		return usage.Maxrss
+// charge returns the time that counts against a statement between two checks, given the processor time
+// of the whole process. The statement has only one thread, so it can't have used more than checkEvery.
+func charge(busy time.Duration) time.Duration {
+	return min(max(busy, checkEvery/patience), checkEvery)
+}
+
+// usage is what the process has used so far.
+type usage struct {
+	busy      time.Duration // processor time
+	peakBytes int64
+}
+
+func measure() usage {
+	var r syscall.Rusage
+	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &r) // it fails only for wrong arguments
+	u := usage{busy: time.Duration(r.Utime.Nano() + r.Stime.Nano()), peakBytes: r.Maxrss}
+	if runtime.GOOS != "darwin" {
+		u.peakBytes <<= 10
 	}
-	return usage.Maxrss << 10
+	return u
 }

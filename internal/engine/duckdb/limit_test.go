@@ -5,6 +5,7 @@ package duckdb
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -28,4 +29,18 @@ func TestPlanningIsAbandonedAtItsLimit(t *testing.T) {
 	if again := db.Exec(t.Context(), "SELECT 1"); again != err || db.Close() != nil {
 		t.Errorf("the next statement returns %v", again)
 	}
+}
+
+// A statement that waits for a processor is like one that sleeps.
+func TestWaitingStatementGetsMoreTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		limits := Limits{Time: time.Minute}
+		for waits, want := range map[time.Duration]string{2 * time.Minute: "", 5 * time.Minute: "1m0s"} {
+			done := make(chan any, 1)
+			time.AfterFunc(waits, func() { done <- nil })
+			if exceeded := limits.await(done); exceeded != want {
+				t.Errorf("after waiting for %v, it exceeds %q", waits, exceeded)
+			}
+		}
+	})
 }

@@ -13,12 +13,14 @@ import (
 type Child struct {
 	// Supervisor is a random number that is the same for all children of one supervisor. It is not 0.
 	Supervisor uint64
-	// Crash is the end of the previous child; nil for the first.
+	// Crash is the end of the last child that had started; nil for the first child.
 	Crash *Crash
 	// Files are Config.Files.
 	Files []*os.File
 	// Drain and Stop are closed when those of Config are.
 	Drain, Stop chan struct{}
+	// Restart ends the process at once. Its successor gets the reason and the note in its Crash.
+	Restart func(reason string, note []byte)
 
 	mu      sync.Mutex
 	reports *os.File
@@ -50,6 +52,7 @@ func Join(settings any) (*Child, error) {
 	for i := range b.Files {
 		c.Files = append(c.Files, inherit(firstFileFD+i))
 	}
+	c.Restart = c.restart
 	go c.obey(orders)
 	return c, nil
 }
@@ -81,8 +84,7 @@ func (c *Child) Started(settings any) error {
 // crash, whatever its status: a user's function may call os.Exit.
 func (c *Child) Exits() { c.send(report{Exits: true}) }
 
-// Restart ends the process at once. Its successor gets the reason and the note in its Crash.
-func (c *Child) Restart(reason string, note []byte) {
+func (c *Child) restart(reason string, note []byte) {
 	c.send(report{Restart: &Crash{Reason: reason, Note: note}})
 	die()
 }

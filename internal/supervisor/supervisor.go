@@ -69,11 +69,12 @@ type report struct {
 }
 
 // Two children start at least minInterval apart. The interval doubles, up to maxInterval, with each
-// child that crashes before it has started.
+// child that fails to start.
 const minInterval, maxInterval = 250 * time.Millisecond, 30 * time.Second
 
 // Run runs one child after another, until one exits by itself, and returns its exit status. It
-// returns a *Crash if the first child crashes before it has started, or any child after Drain.
+// returns a *Crash if the first child crashes before it has started, or a started child after Drain.
+// If a later child fails to start, Run tries again, because the settings have worked before.
 func Run(c Config) (status int, err error) {
 	runtime.LockOSThread() // Linux kills the child when the thread that started it ends
 	defer runtime.UnlockOSThread()
@@ -86,17 +87,19 @@ func Run(c Config) (status int, err error) {
 		began := time.Now()
 		e := c.runChild(b)
 		killOrphans()
-		if e.crash == nil {
+		switch started, drains := e.settings != nil, isClosed(c.Drain); {
+		case e.crash == nil:
 			return e.status, nil
-		}
-		neverStarted := e.settings == nil && b.Crash == nil
-		if neverStarted || isClosed(c.Drain) {
+		case drains && !started: // Ctrl-C also reaches a child that doesn't handle signals yet
+			return 0, nil
+		case drains, !started && b.Crash == nil:
 			return 0, e.crash
+		case started:
+			b.Settings, b.Crash, interval = e.settings, e.crash, minInterval
+		default: // the earlier crash stays, because no child has reported it yet
+			interval = min(2*interval, maxInterval)
 		}
-		b.Crash, e.crash.Count = e.crash, count
-		if interval = min(2*interval, maxInterval); e.settings != nil {
-			b.Settings, interval = e.settings, minInterval
-		}
+		b.Crash.Count = count
 		pause := max(interval-time.Since(began), 0)
 		c.Logger.Warn(fmt.Sprintf("%v; starting another", e.crash), "crashes", count, "pause", pause.Round(time.Millisecond))
 		select {
@@ -119,7 +122,7 @@ func isClosed(c <-chan struct{}) bool {
 // ending is how a child has ended.
 type ending struct {
 	settings json.RawMessage // nil if it has not started
-	crash    *Crash          // nil if it announced its exit
+	crash    *Crash          // nil if it must not be replaced
 	status   int
 }
 
@@ -149,7 +152,8 @@ func (c *Config) runChild(b briefing) ending {
 			}
 		case status := <-p.ended:
 			said, lastWords := p.collect()
-			if said.Exits && status.Exited() {
+			failedRestart := b.Crash != nil && said.Started == nil
+			if said.Exits && status.Exited() && !failedRestart {
 				return ending{status: status.ExitStatus()}
 			}
 			return ending{settings: said.Started, crash: cmp.Or(said.Restart, killed, &Crash{Reason: reasonOf(status, lastWords)})}

@@ -42,8 +42,15 @@ func act() {
 	if c.Crash != nil {
 		deed, said = deeds[c.Crash.Count], c.Crash.Reason+string(c.Crash.Note)
 	}
-	if deed == "crash at start" {
+	switch deed {
+	case "crash at start":
 		os.Exit(9)
+	case "fail at start":
+		c.Exits()
+		os.Exit(2)
+	case "die of the signal":
+		<-c.Drain
+		die()
 	}
 	_ = c.Started(deeds)
 	fmt.Fprintln(c.Files[0], said)
@@ -124,21 +131,22 @@ func (s *supervised) rest() string {
 }
 
 func TestCrashedChildrenAreReplaced(t *testing.T) {
-	s := supervise(t, 1<<40, "panic", "exit", "kill", "restart", "crash at start", "end")
+	s := supervise(t, 1<<40, "panic", "exit", "kill", "end")
 	want := `first
 died of "panic: oh no"
 exited with status 0
 was killed by SIGKILL, perhaps because the system ran out of memory
-exited with status 9
 `
 	if got := s.rest(); got != want || s.status != 7 || s.err != nil {
 		t.Errorf("status %d, %v, after:\n%s", s.status, s.err, got)
 	}
 }
 
-func TestChildLeavesANote(t *testing.T) {
-	if got := supervise(t, 1<<40, "restart", "end").rest(); got != "first\ngave up, with a note\n" {
-		t.Error(got)
+func TestNoteOutlivesChildrenThatFailToStart(t *testing.T) {
+	for _, deed := range []string{"crash at start", "fail at start"} {
+		if got := supervise(t, 1<<40, "restart", deed, "end").rest(); got != "first\ngave up, with a note\n" {
+			t.Errorf("%s: %s", deed, got)
+		}
 	}
 }
 
@@ -152,6 +160,18 @@ func TestFirstChildMustStart(t *testing.T) {
 	s := supervise(t, 1<<40, "crash at start")
 	s.rest()
 	if crash, ok := errors.AsType[*Crash](s.err); !ok || crash.Reason != "exited with status 9" {
+		t.Errorf("Run = %d, %v", s.status, s.err)
+	}
+	s = supervise(t, 1<<40, "fail at start")
+	if s.rest(); s.status != 2 || s.err != nil {
+		t.Errorf("Run = %d, %v", s.status, s.err)
+	}
+}
+
+func TestDrainBeforeTheStart(t *testing.T) {
+	s := supervise(t, 1<<40, "die of the signal")
+	close(s.drain)
+	if s.rest(); s.status != 0 || s.err != nil {
 		t.Errorf("Run = %d, %v", s.status, s.err)
 	}
 }

@@ -1,0 +1,44 @@
+package agent
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/supervisor"
+	"github.com/millrace/millrace/worker/attempt"
+)
+
+// An attempt that goes on long after its time limit ends the process, and the next process reports it.
+func TestStuckAttemptRestartsTheWorker(t *testing.T) {
+	const timeout = time.Hour
+	for runs, restarts := range map[time.Duration]bool{timeout / 2: false, timeout + stopWithin/2: false, timeout + 2*stopWithin: true} {
+		synctest.Test(t, func(t *testing.T) {
+			child := &supervisor.Child{}
+			child.Restart = func(reason string, note []byte) {
+				child.Crash = &supervisor.Crash{Count: 1, Reason: reason, Note: note}
+			}
+			a := &Agent{config: Config{Supervisor: child}, runner: &attempt.Runner{}}
+			ctx, cancel := context.WithTimeoutCause(t.Context(), timeout, attempt.ErrTimeout)
+			returned := a.restartIfStuck(ctx, &running{lease: &pb.Lease{Fence: &pb.Fence{Lease: 7}}})
+			time.Sleep(runs)
+			returned()
+			cancel()
+			time.Sleep(2 * stopWithin)
+			synctest.Wait()
+
+			attach := a.addCrash(&pb.Attach{})
+			if attach.GetCrash().GetDeliberate() != restarts {
+				t.Fatalf("after %v: %v", runs, attach)
+			}
+			if !restarts {
+				return
+			}
+			if o := attach.GetOutcomes()[0]; o.GetFence().GetLease() != 7 || o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME {
+				t.Errorf("the outcome is %v", o)
+			}
+		})
+	}
+}

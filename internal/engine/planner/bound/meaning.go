@@ -112,7 +112,7 @@ var incidental = []string{"alias", "query_location", "binding"}
 // deciding are the fields of an operator that affect its rows.
 var deciding = []string{
 	"expressions", "join_type", "condition", "predicate", "setop_all", "union_all", "distinct_type", "distinct_targets",
-	"order_by", "orders", "limit_val", "offset_val", "sample_options",
+	"order_by", "orders", "limit_val", "offset_val", "sample_options", outerValues,
 }
 
 // ofRows returns the meaning of an operator's rows, whatever columns they have.

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 )
@@ -241,7 +242,10 @@ func (p *Plan) fail(reason string) {
 	}
 }
 
-// scan reads a table function. A lateral one has a child, and passes some of its columns on.
+// rowID is the index of the column that DuckDB scans if a query needs only the number of a table's rows.
+const rowID = math.MaxInt
+
+// scan reads a table or a table function. A lateral one has a child, and passes some of its columns on.
 func (p *Plan) scan(o *operator, n object, in []columnID) {
 	for _, child := range o.children { // DuckDB doesn't number the columns in it
 		child.each(func(below *operator) {
@@ -258,7 +262,11 @@ func (p *Plan) scan(o *operator, n object, in []columnID) {
 	}
 	o.out = nil
 	for _, c := range objects(n, "column_indexes") {
-		o.out = append(o.out, p.at(all, number(c["index"])))
+		if index := number(c["index"]); index == rowID && o.table < 0 {
+			o.out = append(o.out, p.fresh(nil)...)
+		} else {
+			o.out = append(o.out, p.at(all, index))
+		}
 	}
 	if len(o.out) == 0 { // a scan gives at least one column
 		o.out = p.fresh(nil)
@@ -275,7 +283,7 @@ func (p *Plan) filter(o *operator, conditions []object, in []columnID) {
 		case "CONJUNCTION_AND":
 			p.filter(o, objects(e, "children"), in)
 		case "COMPARE_EQUAL", "COMPARE_NOT_DISTINCT_FROM":
-			p.compare(o, e, kind, in, in)
+			p.compare(o, kind, p.value(o, field(e, "left"), in), p.value(o, field(e, "right"), in))
 		case "BOUND_REF":
 			for id := p.value(o, e, in); id >= 0; id = p.columns[id].from {
 				p.columns[id].tested = true
@@ -286,9 +294,8 @@ func (p *Plan) filter(o *operator, conditions []object, in []columnID) {
 	}
 }
 
-// compare reads a comparison whose sides have their own inputs.
-func (p *Plan) compare(o *operator, e object, kind string, left, right []columnID) {
-	l, r := p.value(o, field(e, "left"), left), p.value(o, field(e, "right"), right)
+// compare notes that an operator compares two columns.
+func (p *Plan) compare(o *operator, kind string, l, r columnID) {
 	p.use(l, r)
 	if nullSafe := kind == "COMPARE_NOT_DISTINCT_FROM"; nullSafe || kind == "COMPARE_EQUAL" {
 		o.equal = append(o.equal, equality{l, r, nullSafe})
@@ -325,13 +332,18 @@ func (p *Plan) aggregate(o *operator, n object, in []columnID) {
 	}
 }
 
+// outerValues is the field of a join with the columns that a correlated subquery reads. The join's conditions
+// lack them if it numbersRows.
+const outerValues = "duplicate_eliminated_columns"
+
 // join reads a join. DuckDB has turned right joins into left ones.
 func (p *Plan) join(o *operator, n object, in []columnID) {
 	left, right := o.children[0].out, o.children[1].out
 	for _, e := range objects(n, "conditions") {
-		p.compare(o, e, text(e, "comparison"), left, right)
+		// Each side is computed once for each row of its child, so a volatile function in it is the child's.
+		p.compare(o, text(e, "comparison"), p.value(o.children[0], field(e, "left"), left), p.value(o.children[1], field(e, "right"), right))
 	}
-	p.reads(o, []any{n["condition"], n["predicate"]}, in)
+	p.reads(o, []any{n["condition"], n["predicate"], n[outerValues]}, in)
 	if numbersRows(o) {
 		o.children[0].groups = nil
 	}

@@ -101,8 +101,10 @@ func (u *Uses) rows(o *operator) {
 	case "INTERSECT", "EXCEPT", "RECURSIVE_CTE", "PIVOT", "GET":
 		u.computed(o.in)
 	default:
-		for _, key := range deciding {
-			u.value(o.node[key], o.in, "")
+		for key, v := range o.node { // also the fields that this package doesn't know
+			if key != "children" && key != "conditions" {
+				u.value(v, o.in, "")
+			}
 		}
 		for _, e := range objects(o.node, "conditions") {
 			u.value(e["left"], o.children[0].out, "")

@@ -27,6 +27,7 @@ func TestTheBinderDecides(t *testing.T) {
 			"SELECT id FROM input ORDER BY COLUMNS('^[gt]$') DESC, id LIMIT 1 + 4",
 			"SELECT -id AS z, id AS z FROM input ORDER BY z LIMIT 2",
 			"SELECT -id AS id FROM input ORDER BY id + 0 LIMIT 2",
+			"SELECT id AS __o0 FROM input ORDER BY -id LIMIT 2",
 			"SELECT k, id FROM input ORDER BY k COLLATE NOCASE DESC NULLS FIRST, id",
 			"SELECT k, count(*) FROM input GROUP BY k ORDER BY 1 COLLATE NOCASE, k",
 			"SELECT count(*) AS n, g FROM input GROUP BY g ORDER BY #2 DESC",
@@ -74,6 +75,7 @@ func TestSubqueriesThatMustRunOnce(t *testing.T) {
 		"SELECT hash(uuid())":                                                           "uuid()",
 		"FROM unnest([random()])":                                                       "random()",
 		"WITH r AS (SELECT random() AS x) SELECT x + input.v FROM r":                    "random()",
+		"SELECT count(*) FROM b":                                                        "",
 		"SELECT k FROM b LIMIT 3":                                                       "a LIMIT without a total order",
 		"SELECT k FROM b ORDER BY g LIMIT 3":                                            "a LIMIT without a total order",
 		"FROM unnest((SELECT [k] FROM b LIMIT 1))":                                      "a LIMIT without a total order",
@@ -96,6 +98,28 @@ func TestSubqueriesThatMustRunOnce(t *testing.T) {
 			}
 		}
 	}
+}
+
+// DuckDB computes a side of a join's condition once for each row of that side.
+func TestVolatileJoinKeys(t *testing.T) {
+	f := openFleet(t)
+	for condition, want := range map[string]Kind{
+		"input.k = if(random() < 0.5, b.k, NULL)": One,
+		"b.k = if(random() < 0.5, input.k, NULL)": Direct,
+	} {
+		if d := f.derive("SELECT v FROM input JOIN b ON " + condition); d.Kind != want {
+			t.Errorf("%s: %s", condition, d.Reason)
+		}
+	}
+}
+
+// A subquery that reads a list of the outer query is joined by row numbers. No condition names its columns then.
+func TestExchangesKeepTheColumnsOfSubqueries(t *testing.T) {
+	f := openFleet(t)
+	f.exec("CREATE OR REPLACE TABLE b AS SELECT *, [w, g] AS l FROM b")
+	f.use(map[string]int64{"input": 60000, "b": 9000}, "input", "b")
+	f.everyWay("SELECT v, e FROM input JOIN b USING (k), unnest(l) t(e)", 2)
+	f.everyWay("SELECT count(*) FROM input JOIN b USING (k) WHERE (SELECT l[1] + v) > 40", 2)
 }
 
 func TestStreamsRefuseASubqueryThatMustRunOnce(t *testing.T) {

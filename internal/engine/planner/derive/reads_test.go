@@ -75,6 +75,7 @@ func TestMembers(t *testing.T) {
 		"SELECT s.in.y FROM input":                                      "",
 		"SELECT s.* FROM input":                                         "s",
 		"SELECT s.in FROM input":                                        "s",
+		"SELECT e FROM input, unnest(s.l) t(e)":                         "s",
 		"SELECT s.l FROM input":                                         "s",
 		"SELECT max(y) FROM (SELECT unnest(s.in) FROM input)":           "",
 		"SELECT unnest(s.in) FROM input":                                "s",

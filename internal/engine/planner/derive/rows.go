@@ -93,10 +93,11 @@ func firstRows(m bound.Modifiers) int64 {
 	return m.Limit + max(m.Offset, 0)
 }
 
-// tail writes ORDER BY, LIMIT and OFFSET.
+// tail writes ORDER BY, LIMIT and OFFSET for a FROM named made. Without that name, a sort key could mean an alias
+// of the user's.
 func tail(orders []sortTerm, limit, offset int64) (sql string) {
 	if len(orders) > 0 {
-		sql = " ORDER BY " + printTerms(orders)
+		sql = " ORDER BY " + printTerms("made.", orders)
 	}
 	if limit >= 0 {
 		sql += fmt.Sprintf(" LIMIT %d", limit)
@@ -150,9 +151,9 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 		return nil, err
 	}
 	if top != "" || m.Distinct {
-		out.Combine = fmt.Sprintf("SELECT %s FROM (SELECT * FROM (%s)%s)", castList(inner, wire), restored, top)
+		out.Combine = fmt.Sprintf("SELECT %s FROM (SELECT * FROM (%s) AS made%s)", castList(inner, wire), restored, top)
 	}
-	merge, err := d.parseMerge(ctx, fmt.Sprintf("SELECT %s FROM (%s)%s", strings.Join(results, ", "), restored, tail(orders, m.Limit, m.Offset)))
+	merge, err := d.parseMerge(ctx, fmt.Sprintf("SELECT %s FROM (%s) AS made%s", strings.Join(results, ", "), restored, tail(orders, m.Limit, m.Offset)))
 	overwrite(s.target, merge)
 	return out, err
 }
@@ -166,7 +167,7 @@ func shownOrder(orders []sortTerm, columns []*pb.Column) string {
 	for _, term := range orders {
 		names = append(names, quote(term.column), "an expression") // the first match counts
 	}
-	return strings.NewReplacer(names...).Replace(printTerms(orders))
+	return strings.NewReplacer(names...).Replace(printTerms("", orders))
 }
 
 func rowReason(m bound.Modifiers) string {

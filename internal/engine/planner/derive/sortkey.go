@@ -14,11 +14,11 @@ type sortTerm struct {
 	descending, nullsFirst bool
 }
 
-// printTerms returns terms as SQL.
-func printTerms(terms []sortTerm) string {
+// printTerms returns terms as SQL, with a prefix before each column.
+func printTerms(prefix string, terms []sortTerm) string {
 	texts := make([]string, len(terms))
 	for i, t := range terms {
-		if texts[i] = quote(t.column); t.collation != "" {
+		if texts[i] = prefix + quote(t.column); t.collation != "" {
 			texts[i] += " COLLATE " + t.collation
 		}
 		if t.descending {

@@ -303,6 +303,9 @@ Exit statuses:
 		if *version {
 			return a.printVersion()
 		}
+		if info, err := a.stdin.Stat(); err == nil && info.Mode().IsRegular() && info.Size() > 0 {
+			return usage(howToQuery) // as in `millrace <report.sql`, which must not seem to succeed
+		}
 		return cmd.Help()
 	}
 	root.SetUsageTemplate(usageTemplate(root))
@@ -314,7 +317,10 @@ Exit statuses:
 
 // flagsOfOtherTools maps the flags of other tools to their Millrace equivalents. For example, -j maps
 // to --slots.
-var flagsOfOtherTools = map[string]string{"j": "slots", "jobs": "slots", "o": "json", "output": "json", "server": "join"}
+var flagsOfOtherTools = map[string]string{
+	"j": "slots", "jobs": "slots", "o": "json", "output": "json", "server": "join",
+	"csv": "output-format", "json": "output-format", "markdown": "output-format", // DuckDB writes these with one dash
+}
 
 // suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" if err
 // is another kind of error, or if cmd has no similar flag.
@@ -323,16 +329,24 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 	if !ok {
 		return ""
 	}
-	if ours := flagsOfOtherTools[unknown.GetSpecifiedName()]; ours != "" && cmd.Flags().Lookup(ours) != nil {
-		return ": did you mean --" + ours + "?"
+	for _, typed := range []string{unknown.GetSpecifiedShortnames(), unknown.GetSpecifiedName()} {
+		if ours := flagsOfOtherTools[typed]; ours != "" && cmd.Flags().Lookup(ours) != nil {
+			return ": did you mean --" + ours + "?"
+		}
 	}
 	var names []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) { names = append(names, "--"+f.Name) })
 	if near := api.DidYouMean("--"+unknown.GetSpecifiedName(), names, ""); near != "" {
 		return ": " + near
 	}
+	if !cmd.HasParent() {
+		return "; " + howToQuery
+	}
 	return ""
 }
+
+// howToQuery is advice for a user who calls millrace like DuckDB's command line.
+const howToQuery = "a query needs a command: millrace run QUERY, or millrace run FILE.sql"
 
 func (a *app) addCommands(root *cobra.Command) {
 	root.AddGroup(&cobra.Group{ID: groupLocal, Title: "Run a job on this machine:"},
@@ -372,7 +386,7 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 	case len(args) == 0:
 		return nil
 	case jobflags.IsQuery(args[0]):
-		return usage("a query needs a command: millrace run QUERY")
+		return usage(howToQuery)
 	case jobflags.IsSQL(args[0]), jobflags.IsJobFile(args[0]):
 		return usage("unknown command %q; to run this file: millrace run %s", args[0], args[0])
 	}

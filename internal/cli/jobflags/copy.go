@@ -94,7 +94,7 @@ func (c *copyTarget) set(v script.Value) (err error) {
 		return errors.New("is not supported, because a folder holds one result: write OVERWRITE to replace all of its files, or choose a new folder")
 	default:
 		if only, fixed := fixedCopyOptions[v.Name]; !fixed {
-			return errors.New("is not supported: " + api.DidYouMean(v.Name, copyOptions, "the options are "+strings.Join(copyOptions, ", ")))
+			return errors.New("is not supported: the options are " + strings.Join(copyOptions, ", "))
 		} else if !strings.EqualFold(v.Text, only) {
 			return fmt.Errorf("is supported only with its default, %q: leave it out", only)
 		}

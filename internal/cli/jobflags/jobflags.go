@@ -116,7 +116,7 @@ func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 	switch {
 	case len(spec.GetStages()) == 0:
 		return fmt.Errorf("nothing to do: give a query, a .sql file or a job file as the first argument, "+
-			"or one of --sql, --command, --python and --function\nSee: %s --help", f.cmd.CommandPath())
+			"or one of --sql, --command, --python and --function; to look at files, use millrace describe\nSee: %s --help", f.cmd.CommandPath())
 	case !api.LacksInput(spec):
 		return checkQueryInputs(context.Background(), spec)
 	}

@@ -70,8 +70,12 @@ func (p *planner) noteColumns() {
 		}
 		if found.Doubt.Has != "" && c.GetGuessed() && c.GetType() == found.Type {
 			if doubts++; doubts <= mostTypeNotes {
+				effect := " changes that"
+				if c.GetType() == "VARCHAR" && found.Doubt.Other == "DOUBLE" {
+					effect = " sorts and compares it as numbers"
+				}
 				p.noteGuess(fmt.Sprintf("%s for the column %s, which has %s", format.Excerpt([]byte(c.GetType()), shownBytes), api.SQLName(c.GetName()), found.Doubt.Has),
-					p.typeFlag(c, found.Doubt.Other)+" changes that")
+					p.typeFlag(c, found.Doubt.Other)+effect)
 			}
 		}
 		if found.Date != "" && c.GetTimeFormat() != "" && c.GetType() != "VARCHAR" {

@@ -21,7 +21,7 @@ const (
 	asBigint
 	asHugeint
 	asDouble
-	asLongNumber // text, because no type holds all digits
+	asLongNumber // text, because no type holds all digits, or keeps a code such as 12e3
 	asTime
 	asDate
 	asTimestamp
@@ -77,6 +77,7 @@ type guess struct {
 	nanos    bool // a time has digits beyond microseconds
 	decimals decimals
 	name     string // the first number that mayBeName
+	code     string // the first value that is a code only by its exponent
 	date     string // a value in one of the rules' formats; if possible, one whose order matters
 }
 
@@ -111,6 +112,9 @@ func (g *guess) addNumber(value []byte) typeSet {
 	d := &g.rules.dialect
 	types, fraction := d.numberTypes(value)
 	switch {
+	case types == 0 && d.Format == CSV && hasOddExponent(value):
+		g.seen, g.fraction, g.code = true, true, cmp.Or(g.code, string(value))
+		return asLongNumber
 	case types == 0:
 	case d.Format == JSON || d.DecimalMark|d.Thousands != 0: // the text or the job says that it has numbers
 		g.seen, g.fraction = true, g.fraction || fraction
@@ -189,6 +193,9 @@ type Doubt struct {
 func (g *guess) doubt() Doubt {
 	switch left := g.left(); left & -left {
 	case asLongNumber:
+		if g.code != "" {
+			return Doubt{"codes such as " + g.code, "DOUBLE"}
+		}
 		return Doubt{"more digits than a DOUBLE holds", "DOUBLE"}
 	case asMixedTimes:
 		return Doubt{"times with and without a zone", "TIMESTAMPTZ"}

@@ -22,8 +22,17 @@ import (
 // isCode reports whether a numeral has zeros or a plus in front, like a postal code or a phone
 // number, or has an exponent that no program would write, like 12e3.
 func (n numeral) isCode(f Format) bool {
-	oddExponent := n.bareExponent && (len(n.whole) > 1 || n.whole[0] == '0')
-	return n.plus || len(n.whole) > 1 && n.whole[0] == '0' || oddExponent && f != JSON
+	return n.plus || len(n.whole) > 1 && n.whole[0] == '0' || n.hasOddExponent() && f != JSON
+}
+
+func (n numeral) hasOddExponent() bool {
+	return n.bareExponent && (len(n.whole) > 1 || n.whole[0] == '0')
+}
+
+// hasOddExponent reports whether a text is a numeral like 12e3.
+func hasOddExponent(text []byte) bool {
+	n, ok := parseNumeral(text)
+	return ok && n.hasOddExponent()
 }
 
 // mayBeName reports whether a number could as well be a name or a code.

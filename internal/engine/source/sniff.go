@@ -119,7 +119,7 @@ func (s *sniffer) peek(i int) error {
 	binary := binaryFormat(head)
 	t.packed, t.stream = foreignProblem(f, head), !bytes.HasPrefix(head, []byte("ARROW1"))
 	if binary != pb.Format_FORMAT_UNSPECIFIED && s.Format != pb.Format_FORMAT_UNSPECIFIED && s.Format != binary {
-		t.packed = Problemf("%s: is %s, and not %s: leave out --format", f.GetPath(), formatName(binary), formatName(s.Format))
+		t.packed = Problemf("%s: is %s, and not %s: leave out --format, which is for the input; --output-format is for the result", f.GetPath(), formatName(binary), formatName(s.Format))
 	}
 	if encoded(s.source) {
 		if head, err = s.start(f, buffer[:], peekSize, false); err != nil {

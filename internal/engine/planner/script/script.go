@@ -27,6 +27,10 @@ func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
 		case text != "":
 			err = s.refuse(statement.from, "%d statements, but only one SELECT is allowed, after any macros and views: "+
 				"join queries with UNION ALL or WITH, or make them the stages of a job file", len(statements))
+		case s.is(statement.from, "."):
+			err = s.refuse(statement.from, "the dot commands of DuckDB's shell are not supported: remove the line, and use flags such as --output and --output-format")
+		case s.is(statement.from, "set") && s.is(statement.from+1, "variable"):
+			err = s.refuse(statement.from, "SET VARIABLE is not supported: write CREATE MACRO name() AS value, and call name()")
 		case s.is(statement.from, "create"):
 			err = defined.add(ctx, s, statement)
 		case refused:

@@ -145,6 +145,8 @@ func TestRefusals(t *testing.T) {
 		"SELECT 1 /* a":                           "unterminated",
 		" ; -- nothing":                           "the query is empty",
 		"SELECT 1; SELECT 2":                      "2 statements",
+		".mode csv\nSELECT 1; SELECT 2":           "dot commands",
+		"SET VARIABLE a = 1; SELECT 1":            "CREATE MACRO",
 		"SET threads = 1; SELECT 1":               "SET is not supported: use --time-zone",
 		"install httpfs; SELECT 1":                "INSTALL is not supported",
 		"EXPLAIN ANALYZE SELECT 1":                "--explain",

@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -146,7 +147,7 @@ func (f *Folder) mark(ctx context.Context, staging, to string, list *pb.CommitLi
 		return err
 	}
 	var err error
-	if receipt, isOutput := f.receipt(list); !isOutput {
+	if receipt := f.receipt(list); receipt != "" {
 		err = f.placeEmpty(staging, to, receipt)
 	}
 	if err == nil {
@@ -201,23 +202,25 @@ func (f *Folder) sync(folder string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// receipt returns the file that tells this job's success mark from an earlier job's. Its name has the job's
-// ID. It is the first numbered output file, or else an empty file beside the mark.
-func (f *Folder) receipt(list *pb.CommitList) (name string, isOutput bool) {
-	if files := list.GetFiles(); len(files) > 0 && f.pattern == "" {
-		return files[0].GetName(), true
+// receipt returns the name of an empty file that tells this job's success mark from another job's. It is ""
+// if the output files do that, because their names have the job's ID.
+func (f *Folder) receipt(list *pb.CommitList) string {
+	if len(list.GetFiles()) > 0 && f.pattern == "" {
+		return ""
 	}
-	return SuccessMark + "-" + f.job, false
+	return SuccessMark + "-" + f.job
 }
 
 // succeeded reports whether a folder has this job's success mark. A commit removes the old mark before it
-// places any file. So a mark that exists after the receipt has appeared is not an earlier job's.
+// places any file, so the mark is looked for last. One output file proves nothing: another job may have
+// overwritten the folder in the middle of this commit.
 func (f *Folder) succeeded(folder string, list *pb.CommitList) bool {
-	receipt, _ := f.receipt(list)
-	for _, name := range []string{receipt, SuccessMark} {
-		if _, err := f.roots.Lstat(filepath.Join(folder, name)); err != nil {
-			return false
-		}
+	has := func(name string) bool {
+		_, err := f.roots.Lstat(filepath.Join(folder, name))
+		return err == nil
 	}
-	return true
+	if receipt := f.receipt(list); receipt != "" {
+		return has(receipt) && has(SuccessMark)
+	}
+	return !slices.ContainsFunc(list.GetFiles(), func(file *pb.OutputFile) bool { return !has(file.GetName()) }) && has(SuccessMark)
 }

@@ -237,6 +237,22 @@ func TestACommitWakesUpLate(t *testing.T) {
 	}
 }
 
+// Another job plans its commit at one change of this commit, and overwrites the folder at the next.
+func TestAnInterruptedCommitDoesNotTakeAnotherJobsMark(t *testing.T) {
+	for at, reached := 0, true; reached; at++ {
+		w := begin(t, "overwritten")
+		var other *Folder
+		var list *pb.CommitList
+		reached = false
+		plans := &stopping{w.f.roots, 0, at, func() { other, list = w.job("k") }}
+		err := w.place(&stopping{plans, 0, at + 1, func() { reached = other.Place(t.Context(), list) == nil }})
+		there := visible(t, w.around)
+		if err == nil && strings.Count(there, "part-j-") == 1 {
+			t.Errorf("interrupted at change %d, the commit succeeds with %s", at, there)
+		}
+	}
+}
+
 // visible is a tree without what lies aside.
 func visible(t *testing.T, path string) string {
 	t.Helper()

@@ -24,6 +24,25 @@ const (
 	maxBadRecordFileBytes = MaxPathBytes
 )
 
+// AddCounter adds to a custom counter. It ignores new names once there are MaxCounters. Change notes get only
+// half of these, so that they don't displace the job's own counters.
+func AddCounter(custom map[string]int64, name string, n int64) {
+	if _, known := custom[name]; !known && strings.HasPrefix(name, ChangeNotePrefix) {
+		notes := 0
+		for other := range custom {
+			if strings.HasPrefix(other, ChangeNotePrefix) {
+				notes++
+			}
+		}
+		if notes >= MaxCounters/2 {
+			name = MoreChangesNote
+		}
+	}
+	if _, known := custom[name]; known || len(custom) < MaxCounters {
+		custom[name] += n
+	}
+}
+
 // Clip truncates text to at most maxBytes bytes of valid UTF-8.
 func Clip(text string, maxBytes int) string {
 	text = strings.ToValidUTF8(text, "\uFFFD")

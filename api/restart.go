@@ -134,7 +134,13 @@ func FormatFlag(table, name, value string) string {
 // ChangeNotePrefix starts a note about a column whose type or values change as it is read or written.
 const ChangeNotePrefix = `the column "`
 
-// ChangeNote returns such a note. Workers report it as the name of a counter, so a long column name is cut.
+// MoreChangesNote stands for the change notes that AddCounter has no room for.
+const MoreChangesNote = "the types or values of more columns change than these notes name"
+
+// MetadataNotePrefix starts the note about the metadata of Parquet or Arrow files, which no result has.
+const MetadataNotePrefix = "the input's metadata is not copied: "
+
+// ChangeNote returns a note that starts with ChangeNotePrefix. Workers report it as the name of a counter, so a long column name is cut.
 func ChangeNote(column, change string) string {
 	const leastName = 20 // bytes
 	room := max(MaxCounterNameBytes-len(ChangeNotePrefix+`" `+change), leastName)

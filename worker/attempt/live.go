@@ -55,10 +55,7 @@ func (l *Live) count(name string, delta int64) {
 	if l.custom == nil {
 		l.custom = map[string]int64{}
 	}
-	if _, known := l.custom[name]; !known && len(l.custom) >= api.MaxCounters {
-		return
-	}
-	l.custom[name] += delta
+	api.AddCounter(l.custom, name, delta)
 }
 
 // skip counts a bad record. Unless atOnce is set, it collects api.MaxBadRecords before it fails, so that the

@@ -52,9 +52,7 @@ func AddCustom(sum *pb.Counters, custom map[string]int64) {
 	}
 	slices.Sort(added) // every replica must keep the same names
 	for _, name := range added {
-		if len(sum.Custom) < api.MaxCounters {
-			sum.Custom[name] = custom[name]
-		}
+		api.AddCounter(sum.Custom, name, custom[name])
 	}
 }
 

@@ -22,3 +22,14 @@ func TestAddLimitsCustomCounters(t *testing.T) {
 		t.Errorf("got %v, want a%d, which sorts before b%[2]d", sum.Custom, last)
 	}
 }
+
+func TestChangeNotesLeaveRoomForOtherCounters(t *testing.T) {
+	sum := &pb.Counters{}
+	for i := range api.MaxCounters {
+		AddCustom(sum, map[string]int64{api.ChangeNote(fmt.Sprint(i), "changes"): 1})
+	}
+	AddCustom(sum, map[string]int64{"late": 1})
+	if sum.Custom["late"] != 1 || sum.Custom[api.MoreChangesNote] != api.MaxCounters/2 {
+		t.Errorf("got %v", sum.Custom)
+	}
+}

@@ -275,6 +275,7 @@ func TestValuesThatAFormatLacksAreErrors(t *testing.T) {
 	w := newWorld(t, map[string]string{"n.csv": "n\n1\n"})
 	for _, test := range []struct{ value, output, message string }{
 		{"-to_days(1)", "a.parquet", "has the interval -1 day"},
+		{"to_microseconds(n)", "a.parquet", `Select epoch("odd") AS "odd" for its seconds, or CAST("odd" AS VARCHAR) AS "odd" for its text`},
 		{"[to_microseconds(n)]", "a.parquet", "has the interval 00:00:00.000001"},
 		{"{'a': [to_hours(3000000)]}", "a.arrow", "an interval of more than 2562047 hours"},
 		{"(-170141183460469231731687303715884105727)::HUGEINT - n", "a.parquet", "a HUGEINT has 39 digits"},

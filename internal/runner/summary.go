@@ -55,7 +55,14 @@ func (r *run) noteChanges(job *pb.Job) {
 	}
 	slices.Sort(notes)
 	for _, note := range slices.Compact(notes) {
-		if strings.HasPrefix(note, api.ChangeNotePrefix) {
+		if strings.HasPrefix(note, api.ChangeNotePrefix) || note == api.MoreChangesNote {
+			r.notef("%s", note)
+		}
+	}
+	// The planner can't tell whether the client turns Arrow into a table or into text.
+	keepsMetadata := r.spec.GetSink().GetFiles() != nil || r.Output != nil && (r.Output.Format == output.Parquet || r.Output.Format == api.ShortName(pb.Format_FORMAT_ARROW))
+	for _, note := range job.GetNotes() {
+		if keepsMetadata && strings.HasPrefix(note, api.MetadataNotePrefix) {
 			r.notef("%s", note)
 		}
 	}

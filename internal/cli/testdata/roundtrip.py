@@ -1,5 +1,6 @@
 """The part of TestRoundTripThroughPython that needs pyarrow and Polars. Its argument is the program millrace."""
 import datetime as dt
+import os
 import subprocess
 import sys
 import uuid
@@ -99,6 +100,25 @@ for query in "FROM input", "SELECT w.* FROM input JOIN 'wide.parquet' w USING (n
     expect(query, millrace(query, "wide.parquet").stdout, "n,wide,wide_list\n1,1.5,[1.5]\n2,-2.25,[]\n3,,\n")
 pq.write_table(pa.table({"x": [3.0, float("nan"), 3.0]}), "nan.parquet")
 expect("NaN in pyarrow's file", millrace("SELECT count(*) AS n FROM input WHERE x != 3", "nan.parquet").stdout, "n\n1\n")
+
+# Parquet lacks these types, so pyarrow and pandas record them in the metadata. The table's notes name it.
+fields = [pa.field("n", pa.int64(), metadata={"unit": "kg"}), ("took", durations.type), ("zoned", noted["zoned"].type), ("tensor", noted["tensor"].type)]
+tensors = pa.ExtensionArray.from_storage(noted["tensor"].type, pa.array([[1, 2]] * 3, pa.list_(pa.int8(), 2)))
+pq.write_table(pa.table([[1, 2, 3], durations, noted["zoned"], tensors], pa.schema(fields, {"pandas": "{}"})), "pandas.parquet")
+told = millrace("FROM input JOIN 'pandas.parquet' USING (n)", "n.csv", "-o", "joined.parquet").stderr
+for note in '"took" is a duration', '"zoned" has the time zone', '"tensor" is read as', 'not copied: "pandas", "unit" of the column "n" (the table':
+    expect(f"{note} in {told}", note in told, True)
+expect("metadata in a table", "metadata" in millrace("FROM input", "pandas.parquet", "--output-format=table").stderr, False)
+
+# Other programs keep Millrace's metadata when they change a column's type, or its folder.
+marks = {"a": (1.5, "HUGEINT"), "b": (5, "BIT"), "c": ("y", "ENUM('x')) AS c, 1 AS d --")}
+fields = [pa.field(name, pa.scalar(value).type, metadata={"millrace.type": mark}) for name, (value, mark) in marks.items()]
+stale = pa.table([[value] for value, _ in marks.values()], pa.schema(fields, {"millrace.folders": '{"k": "INTEGER"}'}))
+os.mkdir("k=2.5")
+pq.write_table(stale, "k=2.5/a.parquet")
+save(stale, "k=2.5/a.arrow")
+for path in "k=2.5/a.parquet", "k=2.5/a.arrow":
+    expect(path, millrace("FROM input", path).stdout, "a,b,c,k\n1.5,5,y,2.5\n")
 
 millrace("SELECT n, ['é /', '=', NULL][n] AS k, [3, 'nan'::DOUBLE, 3][n] AS x FROM input", "n.csv", "-o", "folders/", "--output-format=parquet", "--partition-by=k")
 want = {"n": [1, 2, 3], "k": ["é /", "=", None]}

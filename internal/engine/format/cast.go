@@ -3,6 +3,7 @@ package format
 import (
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -143,6 +144,8 @@ func intervals(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
 	return nil
 }
 
+var errInterval = errors.New("Parquet's intervals have no negative parts, no fractions of a millisecond, and at most 1193 hours")
+
 // castToParquetIntervals fails for an interval that Parquet can't hold.
 func castToParquetIntervals(col arrow.Array, interval func(row int) arrow.MonthDayNanoInterval) (_ arrow.Array, err error) {
 	var stored []byte
@@ -151,8 +154,7 @@ func castToParquetIntervals(col arrow.Array, interval func(row int) arrow.MonthD
 		millis := v.Nanoseconds / 1e6
 		fits := min(int64(v.Months), int64(v.Days), millis) >= 0 && millis <= math.MaxUint32 && v.Nanoseconds%1e6 == 0
 		if !fits && err == nil {
-			err = fmt.Errorf("it has the interval %s, but Parquet's intervals are positive, with whole milliseconds and at most 1193 hours: "+
-				"cast it to VARCHAR, or write its seconds with epoch()", times(col)(nil, i))
+			err = fmt.Errorf("it has the interval %s, but %w", times(col)(nil, i), errInterval)
 		}
 		stored = stored[:0]
 		for _, part := range [...]uint32{uint32(v.Months), uint32(v.Days), uint32(millis)} {

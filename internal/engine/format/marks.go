@@ -135,19 +135,60 @@ var (
 	sizeMark = regexp.MustCompile(`^\[[1-9]\d{0,4}\]$`)
 )
 
+// storedAs has the types in which marked values are stored, as TypeName calls them, unless that is VARCHAR alone.
+var storedAs = map[string][]string{
+	"HUGEINT": {"DECIMAL(38,0)"}, "TIMESTAMP_S": {"TIMESTAMP_MS"}, "TIMESTAMP_MS": {"TIMESTAMP_MS"}, "INTERVAL": {"BLOB"},
+	"UUID": {"VARCHAR", "BLOB", "UUID"}, "JSON": {"VARCHAR", "BLOB", "JSON"}, "GEOMETRY": {"VARCHAR", "BLOB"},
+}
+
+// fits reports whether Millrace could have given a type a mark. Other programs keep the metadata of a column
+// whose type they change, and a cast to the mark's type would then change its values.
+func fits(mark string, t arrow.DataType) bool {
+	switch types, listed := storedAs[kindOf(mark)]; {
+	case mark == "":
+		return false
+	case t.ID() == arrow.LIST:
+		return sizeMark.MatchString(mark)
+	case listed:
+		return typeMark.MatchString(mark) && slices.Contains(types, TypeName(t))
+	}
+	return typeMark.MatchString(mark) && TypeName(t) == "VARCHAR"
+}
+
 // FieldType is TypeName, but with the types that the field's marks name.
 func FieldType(f arrow.Field) string {
 	mark := reader.MarkOf(f)
 	list, isList := f.Type.(*arrow.ListType)
-	switch {
-	case mark != "" && typeMark.MatchString(mark):
-		return mark
-	case isList && sizeMark.MatchString(mark):
+	switch marked := fits(mark, f.Type); {
+	case marked && isList:
 		return FieldType(list.ElemField()) + mark
+	case marked:
+		return mark
 	case isGeometry(f):
 		return "GEOMETRY"
 	}
 	return typeName(f.Type, FieldType)
+}
+
+// WithMarksOf returns a field of a Parquet file with those marks of its recorded Arrow field that fit it.
+func WithMarksOf(stored, recorded arrow.Field) arrow.Field {
+	if children, theirs := childrenOf(stored.Type), childrenOf(recorded.Type); len(children) > 0 && len(children) == len(theirs) {
+		for i := range children {
+			children[i] = WithMarksOf(children[i], theirs[i])
+		}
+		stored.Type = withChildren(stored.Type, children)
+	}
+	if mark := reader.MarkOf(recorded); fits(mark, stored.Type) {
+		return withMark(stored, mark)
+	}
+	return stored
+}
+
+// ForeignKeys returns the keys of the metadata that other programs have added, and that no result has.
+func ForeignKeys(keys []string) []string {
+	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
+		return key == "geo" || key == "PARQUET:field_id" || strings.HasPrefix(key, "ARROW:") || strings.HasPrefix(key, "millrace.")
+	})
 }
 
 // foldersKey is the key, in a schema's metadata, of the types of the columns that name a file's folders.

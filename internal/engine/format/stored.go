@@ -3,9 +3,11 @@ package format
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -155,6 +157,9 @@ func (e storingEncoder) Write(batch arrow.RecordBatch) (err error) {
 		} else {
 			columns[k], err = Cast(context.Background(), col, field.Type)
 		}
+		if errors.Is(err, errInterval) {
+			err = fmt.Errorf("%w. %s", err, intervalAdvice(field))
+		}
 		if err != nil {
 			return processor.Fatal("the column %q can't be written: %v", field.Name, err)
 		}
@@ -163,6 +168,16 @@ func (e storingEncoder) Write(batch arrow.RecordBatch) (err error) {
 	stored := array.NewRecordBatch(e.schema, columns, batch.NumRows())
 	defer stored.Release()
 	return e.Encoder.Write(stored)
+}
+
+// intervalAdvice says what to write instead of a column with intervals that Parquet can't hold.
+func intervalAdvice(f arrow.Field) string {
+	name := `"` + strings.ReplaceAll(f.Name, `"`, `""`) + `"`
+	choices := fmt.Sprintf("CAST(%s AS VARCHAR) AS %[1]s for its text", name)
+	if isInterval(f) {
+		choices = fmt.Sprintf("epoch(%s) AS %[1]s for its seconds, or %s", name, choices)
+	}
+	return "Select " + choices + ". An .arrow file keeps the interval itself"
 }
 
 func isHugeInt(f arrow.Field) bool { return reader.MarkOf(f) == "HUGEINT" }
@@ -253,8 +268,12 @@ func (e notingEncoder) Write(batch arrow.RecordBatch) error {
 	return e.Encoder.Write(batch)
 }
 
+var unitNames = map[arrow.TimeUnit]string{
+	arrow.Second: "seconds", arrow.Millisecond: "milliseconds", arrow.Microsecond: "microseconds", arrow.Nanosecond: "nanoseconds",
+}
+
 // LostOnReading says what a query loses when it reads a field of a file, as words that follow the column's
-// name. It returns "" if nothing is lost.
+// name. It returns "" if nothing is lost. The field may also be one that a Parquet file's writer has recorded.
 func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 	inMicroseconds := []string{"INTERVAL", reader.TimestampTZ}
 	if file == pb.Format_FORMAT_PARQUET {
@@ -268,6 +287,8 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 		switch {
 		case IsWideDecimal(f):
 			lost = "has decimals of more than 38 digits, which are read as DOUBLE"
+		case f.Type.ID() == arrow.DURATION && file == pb.Format_FORMAT_PARQUET:
+			lost = fmt.Sprintf("is a duration, and is read as a BIGINT that counts %s", unitNames[unit.TimeUnit()])
 		case nanos && slices.Contains(inMicroseconds, name):
 			lost = "is stored in nanoseconds, and read in microseconds"
 		case isGeometry(f) && reader.MarkOf(f) == "" && crsOf(f) != nil:

@@ -118,27 +118,66 @@ func (p *planner) recorded(typeIn func(*source.Shape) string) (typ string) {
 	return typ
 }
 
-// noteLosses notes the result's columns that lose something as they are read from Parquet or Arrow files.
-func (b *builder) noteLosses() {
-	if b.sniffed == nil {
-		return
+// noteLosses notes what the result loses of the Parquet or Arrow files of the source and the tables.
+func (b *builder) noteLosses(result pb.Format) {
+	inputs := []*planner{b.planner}
+	for _, t := range b.tables {
+		inputs = append(inputs, b.described[t])
 	}
-	for _, c := range b.columns {
-		name := c.GetName()
-		if len(b.flow.columns) > 0 && format.Find(b.flow.columns, name) == nil {
+	for _, in := range inputs {
+		if in == nil || in.sniffed == nil {
 			continue
 		}
-		for _, shape := range b.sniffed.Shapes {
-			lost := shape.Losses[name]
-			if zone := shape.Zones[name]; zone != "" && zone != b.spec.GetTimeZone() {
-				lost = cmp.Or(lost, fmt.Sprintf("has the time zone %.60q, and is read in the job's (--time-zone)", zone))
+		kept := slices.DeleteFunc(format.NamesOf(in.columns), func(name string) bool {
+			return len(b.flow.columns) > 0 && format.Find(b.flow.columns, name) == nil
+		})
+		for _, name := range kept {
+			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone()); lost != "" {
+				in.source.Note(api.ChangeNote(name, lost))
 			}
-			if lost != "" {
-				b.source.Note(api.ChangeNote(name, lost))
-				break
+		}
+		holdsMetadata := result == pb.Format_FORMAT_PARQUET || result == pb.Format_FORMAT_ARROW
+		if keys := metadataOf(in.sniffed.Shapes, kept); holdsMetadata && len(kept) > 0 && keys != "" {
+			in.source.Note(api.MetadataNotePrefix + keys)
+		}
+	}
+}
+
+// lossOf says what a job in a time zone loses of a column; "" if nothing.
+func lossOf(shapes []*source.Shape, name, zone string) string {
+	for _, shape := range shapes {
+		if lost := shape.Losses[name]; lost != "" {
+			return lost
+		}
+		if own := shape.Zones[name]; own != "" && own != zone {
+			return fmt.Sprintf("has the time zone %.60q, and is read in the job's (--time-zone)", own)
+		}
+	}
+	return ""
+}
+
+// metadataOf lists the keys of the metadata of some columns, and of their files.
+func metadataOf(shapes []*source.Shape, columns []string) string {
+	const most = 10
+	var listed []string
+	for _, name := range append([]string{""}, columns...) {
+		for _, shape := range shapes {
+			for _, key := range shape.Metadata[name] {
+				item := fmt.Sprintf("%.60q", key)
+				if name != "" {
+					item += fmt.Sprintf(" of the column %.60q", name)
+				}
+				if slices.Contains(listed, item) {
+					continue
+				}
+				if len(listed) == most {
+					return strings.Join(listed, ", ") + ", and more"
+				}
+				listed = append(listed, item)
 			}
 		}
 	}
+	return strings.Join(listed, ", ")
 }
 
 // readJSON finds the columns of JSON files.

@@ -56,7 +56,9 @@ func (p *planner) folderType(ctx context.Context, name string) string {
 		return "VARCHAR"
 	}
 	if typ := p.recorded(func(s *source.Shape) string { return s.Folders[name] }); typ != "" && derive.IsTypeName(typ) {
-		if columns, err := p.queries.Describe(ctx, duckdb.SelectNulls([]*pb.Column{{Name: name, Type: typ}})); err == nil && len(columns) == 1 {
+		columns, err := p.queries.Describe(ctx, duckdb.SelectNulls([]*pb.Column{{Name: name, Type: typ}}))
+		// Other programs keep the record when they write the rows into other folders.
+		if err == nil && len(columns) == 1 && p.queries.CheckTexts(ctx, columns[0], p.folderValues(name)) == nil {
 			return columns[0].GetType()
 		}
 	}

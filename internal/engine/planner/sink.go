@@ -31,7 +31,7 @@ func (b *builder) sink(ctx context.Context) error {
 	if err := b.partitionBy(ctx, files.GetPartitionBy()); err != nil {
 		return err
 	}
-	b.noteLosses()
+	b.noteLosses(want)
 	if steps := b.current.GetSteps(); len(steps) > 0 && lastOf(steps).GetSql() != nil && (flow{format: want}).isText() {
 		query := lastOf(steps).GetSql()
 		query.Query, query.Result = derive.ForText(query.GetQuery(), query.GetResult())

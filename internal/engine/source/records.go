@@ -5,7 +5,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/base64"
 	"fmt"
 	"io"
 
@@ -15,6 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet/file"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -106,20 +106,16 @@ func protect(yielding *bool, f func() error) (err error) {
 
 func section(f File, size int64) *io.SectionReader { return io.NewSectionReader(f, 0, size) }
 
-// openParquet opens a Parquet file. Like DuckDB, it ignores the Arrow schema that writers record there. If
-// that has Millrace's marks, openParquet returns it as an Arrow stream.
-func openParquet(in File, f *pb.Fragment) (_ *file.Reader, marks []byte, _ error) {
+// openParquet opens a Parquet file. Like DuckDB, the reader ignores the file's metadata, which is returned
+// beside it.
+func openParquet(in File, f *pb.Fragment) (*file.Reader, metadata.KeyValueMetadata, error) {
 	pf, err := file.NewParquetReader(section(in, f.GetSizeBytes()))
 	if err != nil {
 		return nil, nil, err
 	}
-	if text := pf.MetaData().KeyValueMetadata().FindValue("ARROW:schema"); text != nil {
-		if own, _ := base64.StdEncoding.DecodeString(*text); bytes.Contains(own, []byte("millrace.")) {
-			marks = own
-		}
-	}
+	recorded := pf.MetaData().KeyValueMetadata()
 	pf.MetaData().FileMetaData.KeyValueMetadata = nil
-	return pf, marks, nil
+	return pf, recorded, nil
 }
 
 func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {

@@ -1,10 +1,12 @@
 package source
 
 import (
-	"bytes"
 	"cmp"
+	"crypto/sha256"
+	"encoding/base64"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/parquet"
@@ -34,6 +36,8 @@ type Shape struct {
 	Losses map[string]string
 	// Zones has the time zones of timestamp columns, by name, unless they are UTC.
 	Zones map[string]string
+	// Metadata has the keys of other programs' metadata, by column. The file's own are under "".
+	Metadata map[string][]string
 }
 
 // nullType is the type of a column without values. The type in another file replaces it.
@@ -118,34 +122,48 @@ func columnAt(columns []*pb.Column, name string) int {
 	return slices.IndexFunc(columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), name) })
 }
 
-// shape returns the one Shape of all files with the same columns and marks. Own is the schema that the
-// file's writer has recorded.
-func (s *sniffer) shape(key string, schema, own *arrow.Schema, plain bool) *Shape {
+// shapeOf describes a file with a schema. Recorded is the Arrow schema that its writer has recorded, and keys are
+// those of the file's metadata.
+func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape {
 	shape := &Shape{
-		Columns: columnsOf(schema), Plain: plain, Folders: format.FolderTypes(own),
+		Columns: columnsOf(schema), Folders: format.FolderTypes(recorded), Metadata: map[string][]string{"": format.ForeignKeys(keys)},
 		Marked: map[string]string{}, Losses: map[string]string{}, Zones: map[string]string{},
 	}
 	for i, c := range shape.Columns {
-		c.WideDecimals = s.Format == pb.Format_FORMAT_PARQUET && format.AnyField(schema.Field(i), format.IsWideDecimal)
-		if lost := format.LostOnReading(schema.Field(i), s.Format); lost != "" {
-			shape.Losses[c.GetName()] = lost
+		stored, name := schema.Field(i), c.GetName()
+		own := stored
+		if i < recorded.NumFields() && recorded.Field(i).Name == stored.Name {
+			own = recorded.Field(i)
 		}
-		if t, ok := schema.Field(i).Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
-			shape.Zones[c.GetName()] = t.TimeZone
+		if s.Format == pb.Format_FORMAT_PARQUET {
+			c.WideDecimals = format.AnyField(stored, format.IsWideDecimal)
+			if marked := format.WithMarksOf(stored, own); format.HasMarks(marked) {
+				c.Type = format.FieldType(marked)
+				shape.Marked[name] = c.GetType()
+			}
+		}
+		if lost := cmp.Or(format.LostOnReading(stored, s.Format), format.LostOnReading(own, s.Format)); lost != "" {
+			shape.Losses[name] = lost
+		}
+		if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
+			shape.Zones[name] = t.TimeZone
+		}
+		if foreign := format.ForeignKeys(own.Metadata.Keys()); len(foreign) > 0 {
+			shape.Metadata[name] = foreign
 		}
 	}
-	for _, f := range own.Fields() {
-		if at := columnAt(shape.Columns, f.Name); at >= 0 && format.HasMarks(f) {
-			shape.Marked[f.Name], shape.Columns[at].Type = format.FieldType(f), format.FieldType(f)
-		}
-	}
-	known, _ := s.shapes.LoadOrStore(key, shape)
+	return shape
+}
+
+// shared returns the one Shape of all files that are described alike. Stored tells their schemas apart.
+func (s *sniffer) shared(stored string, shape *Shape) *Shape {
+	known, _ := s.shapes.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Marked, shape.Folders, shape.Losses, shape.Zones, shape.Metadata}), shape)
 	return known.(*Shape)
 }
 
 func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 	f := s.fragments[i]
-	pf, marks, err := openParquet(in, f)
+	pf, metadata, err := openParquet(in, f)
 	if err != nil {
 		return nil, err
 	}
@@ -153,15 +171,20 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 	f.Cuts = rowGroupStarts(pf, maxRowGroupCuts/len(s.fragments))
 	schema := pf.MetaData().Schema
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0 // it hides the row numbers that DuckDB cuts by
-	key := schema.String() + string(marks)
-	if known, ok := s.shapes.Load(key); ok {
+	stored, encoded := schema.String(), *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
+	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded)) // pandas records another schema in each file
+	if known, ok := s.shapes.Load(footer); ok {
 		return known.(*Shape), nil
 	}
-	own := arrow.NewSchema(nil, nil)
-	if stream, err := format.ReadArrowStream(bytes.NewReader(marks)); err == nil {
-		own = stream.Schema()
+	recorded := arrow.NewSchema(nil, nil)
+	if stream, err := format.ReadArrowStream(base64.NewDecoder(base64.StdEncoding, strings.NewReader(encoded))); err == nil {
+		recorded = stream.Schema()
 	}
-	return s.shape(key, arrowSchemaOf(schema), own, isPlain(schema)), nil
+	shape := s.shapeOf(arrowSchemaOf(schema), recorded, metadata.Keys())
+	shape.Plain = isPlain(schema)
+	shape = s.shared(stored, shape)
+	s.shapes.Store(footer, shape)
+	return shape, nil
 }
 
 // arrowSchemaOf converts a Parquet schema for the comparison of files. It never refuses a file, because DuckDB
@@ -256,7 +279,7 @@ func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
 }
 
 func (s *sniffer) shapeOfArrow(schema *arrow.Schema) *Shape {
-	return s.shape(fmt.Sprint(columnsOf(schema), format.FolderTypes(schema)), schema, schema, false)
+	return s.shared(fmt.Sprint(columnsOf(schema)), s.shapeOf(schema, schema, schema.Metadata().Keys()))
 }
 
 // columnsOf returns the columns of a schema, with the names and types that DuckDB gives them.

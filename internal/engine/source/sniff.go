@@ -86,7 +86,7 @@ type sniffer struct {
 	fragments []*pb.Fragment
 	options   Options
 	traits    []traits // one for each fragment
-	shapes    sync.Map // of *Shape, by the text of their schema
+	shapes    sync.Map // of *Shape, by their description, and by the hash of a Parquet footer
 
 	anyDocument atomic.Bool // a file's traits have document set
 }

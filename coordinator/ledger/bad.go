@@ -197,7 +197,7 @@ func (l *Ledger) setAside(t *task) {
 	switch j := t.work.job; {
 	case t.unneeded():
 		l.park(t, taskParked)
-	case uint64(j.badRecords())+1 <= j.maxBad(nil):
+	case uint64(j.badRecords())+1 <= min(j.maxBad(nil), j.hopeless()):
 		l.changeKind(t, plan.KindSetAside)
 	case t.indivisible:
 		l.failJobBy(t, tooMany(j.badRecords()+1, j.MaxBad()))
@@ -232,8 +232,8 @@ func (j *job) maxBad(o *pb.Outcome) uint64 {
 			done, in, out = done+plan.Position(o.Range.To-o.Range.From), in+o.Counters.GetRecordsIn(), out+o.Counters.GetRecordsOut()
 		}
 		switch s := j.StagePlan(n); {
-		case s.Cut.GetSerial() && grows:
-			return max(j.MaxBad().Of(float64(in)), streamBad)
+		case s.Cut.GetSerial() && grows: // a stream has no last record
+			return max(j.MaxBad().Of(float64(in)), fewBad)
 		case done < g.Width, s.Cut.GetSerial():
 			return anyBad
 		case s.PrefixLimit != nil && out >= s.GetPrefixLimit(): // the rest of the input is never read
@@ -244,9 +244,30 @@ func (j *job) maxBad(o *pb.Outcome) uint64 {
 	return j.MaxBad().Of(float64(all))
 }
 
-// streamBad is how many bad records any percentage allows in a stream. A stream has no last record,
-// so the percentage refers to the records so far, and the first few say little.
-const streamBad = 1000
+// hopeless is the number of bad records beyond which a job with a percentage stops looking for more in
+// failed batches. Each one costs several attempts, so a stage that fails on most records would take days
+// to reach the input's end. It is the percentage of twice the records that the input seems to have.
+func (j *job) hopeless() uint64 {
+	if j.MaxBad().Share == 0 || j.Plan == nil {
+		return anyBad
+	}
+	var records, read, size float64
+	for n, g := range j.Scans() {
+		if j.StagePlan(n).Cut.GetSerial() {
+			return anyBad
+		}
+		weight := float64(max(g.Weight, 1))
+		records, size = records+float64(g.Sum.GetRecordsIn()), size+weight
+		read += weight * float64(g.Done.Size) / float64(max(g.Width, 1))
+	}
+	if read == 0 {
+		return anyBad
+	}
+	return max(j.MaxBad().Of(2*records*size/read), fewBad)
+}
+
+// fewBad is how many bad records say too little to apply a percentage before the input's end.
+const fewBad = 1000
 
 func tooMany(bad int64, allowed api.MaxBad) string {
 	records := why.Count(int(bad), "record is", "records are")

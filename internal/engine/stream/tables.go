@@ -29,6 +29,12 @@ import (
 // tablesPause is the least time between two changes of the tables, each of which costs a checkpoint.
 const tablesPause = 2 * time.Second
 
+// mostTableBytes limits the content of a snapshot, which is kept in memory and written at each checkpoint.
+// Tests lower it.
+var mostTableBytes = 64 << 20
+
+var errLargeTable = errors.New("the table is too large for a checkpoint")
+
 // snapshot is the content of a table. Checkpoints store its exported fields by name.
 type snapshot struct {
 	// Version identifies the files that were read last, with or without success.
@@ -38,6 +44,8 @@ type snapshot struct {
 	Rows    int64
 	// Bytes is the length of the content.
 	Bytes int64
+	// TooLarge means that there is no content, and the steps read the table's files.
+	TooLarge bool `json:",omitempty"`
 
 	content []byte
 }
@@ -139,10 +147,16 @@ func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version s
 	} else {
 		err = ts.deps.PackTable(ctx, &quiet, r.step, r.table, content)
 	}
-	if err != nil {
+	switch {
+	case content.full:
+		if ts.snapshots[key] = (&snapshot{Version: version, TooLarge: true}); a.Log != nil {
+			a.Log(fmt.Appendf(nil, "the table %s is too large for checkpoints: if it changes before a replay, records may count twice\n", r.table.GetName()))
+		}
+	case err != nil:
 		return err
+	default:
+		ts.snapshots[key] = &snapshot{Version: version, Columns: r.table.GetColumns(), Rows: content.rows, Bytes: int64(len(content.bytes)), content: content.bytes}
 	}
-	ts.snapshots[key] = &snapshot{Version: version, Columns: r.table.GetColumns(), Rows: content.rows, Bytes: int64(content.Len()), content: content.Bytes()}
 	ts.unsaved, ts.unused = true, true
 	return nil
 }
@@ -159,15 +173,25 @@ func (ts *tables) query(ctx context.Context, a *processor.Attempt, t *pb.Table, 
 
 // packed is an output that keeps bytes as they are, and records as a compressed Arrow stream.
 type packed struct {
-	bytes.Buffer
+	bytes  []byte
 	stream *ipc.Writer
 	rows   int64
+	full   bool // it has refused bytes beyond mostTableBytes
+}
+
+// Write appends bytes.
+func (p *packed) Write(data []byte) (int, error) {
+	if p.full = p.full || len(p.bytes)+len(data) > mostTableBytes; p.full {
+		return 0, errLargeTable
+	}
+	p.bytes = append(p.bytes, data...)
+	return len(data), nil
 }
 
 // WriteRecords appends records.
 func (p *packed) WriteRecords(batch arrow.RecordBatch) error {
 	if p.stream == nil {
-		p.stream = ipc.NewWriter(&p.Buffer, ipc.WithSchema(batch.Schema()), ipc.WithZstd())
+		p.stream = ipc.NewWriter(p, ipc.WithSchema(batch.Schema()), ipc.WithZstd())
 	}
 	p.rows += batch.NumRows()
 	return p.stream.Write(batch)
@@ -246,6 +270,9 @@ func (s *snapshotStep) use(snapshots []*snapshot) error {
 	step := proto.CloneOf(s.planned)
 	var reads []processor.Read
 	for i, t := range tablesOf(step) {
+		if snapshots[i].TooLarge {
+			continue
+		}
 		t.OfStages, t.Reloads, t.Columns = true, false, snapshots[i].Columns
 		content := snapshots[i].content
 		reads = append(reads, processor.Read{Table: t.GetName(), Broadcast: "snapshot " + snapshots[i].Version, Parts: []processor.Part{{

@@ -3,6 +3,7 @@
 package stream_test
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -136,6 +137,18 @@ func TestAChangedTableCountsNoRecordTwice(t *testing.T) {
 			s.plan()
 			s.add(1, false)
 			s.want("map[blue:11 red:100]")
+		},
+		"a table that is too large for checkpoints is read from its file": func(s *teams) {
+			defer func(most int) { *stream.MostTableBytes = most }(*stream.MostTableBytes)
+			*stream.MostTableBytes = 10
+			s.add(100, true)
+			s.add(10, false)
+			if !bytes.Contains(s.checkpoint, []byte(`"Bytes":0`)) {
+				s.Errorf("the checkpoint has a copy: %q", s.checkpoint)
+			}
+			s.write(blue)
+			s.add(1, false)
+			s.want("map[blue:1 red:110]")
 		},
 		"a table that is broken, and then gone": func(s *teams) {
 			s.add(100, true)

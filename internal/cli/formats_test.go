@@ -9,8 +9,10 @@ func TestOneRuleFindsTheFormat(t *testing.T) {
 	w.want(w.run("", "run", "--sql", count+"'a.dat'"), 0, "n\n1\n", "guessed that a.dat is CSV")
 	w.want(w.run("", "run", "--sql", count+"input", "a.dat"), 0, "n\n1\n")
 	w.want(w.run(table, "run", "--sql", count+"input", "-"), 0, "n\n1\n")
+	w.want(w.run("नाम,price ($),temp [°C]\na,1,2\n", "run", "--sql", count+"input", "-"), 0, "n\n1\n")
+	w.want(w.run("Oslo;5.0\nRome;9.5\n", "run", "--sql", count+"input", "-"), 0, "n\n2\n", "is lines", "--format csv")
 	w.want(w.run(table, "run", "--follow", "--sql", "SELECT v FROM input", "-"), 0, "v\n10\n")
-	w.want(w.run("", "run", "--sql", "SELECT max(line) AS line FROM input, 'a.dat'", "app.1"), 0, "line\n\"2,c,d\"\n", "app.1 is lines", "--format csv")
+	w.want(w.run("", "run", "--sql", "SELECT max(line) AS line FROM input, 'a.dat'", "app.1"), 0, "line\n\"2,c,d\"\n", "app.1 is lines", "--format csv", "a.dat.format=lines")
 	w.want(w.run(table, "run", "--batch-records", "1", "--command", "wc -l", "-"), 0, "1\n1\n") // a program gets no header
 }
 
@@ -26,5 +28,5 @@ func TestNoFileIsTakenForSomethingElse(t *testing.T) {
 	w.want(w.run("", "run", "--sql", "FROM input", "h", "-o", "out", "--output-name", "{stem}.orc"), 1, "", "can't be written as .orc")
 	c := w.cluster()
 	w.want(c.ask("submit", "--upload", "--sql", "FROM input", "t/"), 2, "", "is a Delta table")
-	w.want(c.askWith("id,v\n1,10\n", "submit", "--sql", "FROM input", "-"), 2, "", "it is csv", "--upload")
+	w.want(c.askWith("id,v\n1,10\n", "submit", "--sql", "FROM input", "-"), 2, "", "it looks like CSV", "--format lines", "--upload")
 }

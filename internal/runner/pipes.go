@@ -221,7 +221,7 @@ func (r *run) inlineStdin(ctx context.Context) error {
 	}
 	if s.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {
 		if s.Format = source.FormatOfText(data, source.TakesBytes(r.spec)); s.GetFormat() == pb.Format_FORMAT_CSV {
-			return cantInline("it is csv, not lines")
+			return cantInline("it looks like CSV with a header (--format lines sends it as lines)")
 		}
 	}
 	s.Files, s.Stdin, s.Records = nil, false, strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")

@@ -276,7 +276,7 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 	}
 	options, stages := p.source, p.spec.GetStages()
 	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
-	options.AsLines = options.AsLines || source.TakesBytes(p.spec)
+	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(p.spec), p.flagTable()
 	if p.sniffed, err = source.Sniff(ctx, p.spec.GetSource(), fragments, options); err != nil {
 		return err
 	}

@@ -87,26 +87,41 @@ func hasHeader(records [][]string) bool {
 		if !isName(strings.TrimSpace(name)) || slices.Contains(records[0][:i], name) {
 			return false
 		}
-		numbers, texts := 0, 0
-		for _, record := range records[1:] {
-			value := strings.TrimSpace(record[i])
-			if _, err := strconv.ParseFloat(value, 64); err == nil {
-				numbers++
-			} else if value != "" {
-				texts++
-			}
-			words = words && value != name
-		}
-		aboveNumbers, words = aboveNumbers || numbers > texts, words && !strings.Contains(name, " ")
+		repeats := slices.ContainsFunc(records[1:], func(record []string) bool { return strings.TrimSpace(record[i]) == name })
+		aboveNumbers, words = aboveNumbers || hasNumbers(records[1:], i), words && !repeats && !strings.Contains(name, " ")
 	}
 	return aboveNumbers || words
+}
+
+// hasNumbers reports whether most values of a column are numbers.
+func hasNumbers(records [][]string, column int) bool {
+	numbers, texts := 0, 0
+	for _, record := range records {
+		value := strings.TrimSpace(record[column])
+		if _, err := strconv.ParseFloat(value, 64); err == nil {
+			numbers++
+		} else if value != "" {
+			texts++
+		}
+	}
+	return numbers > texts
+}
+
+// tableFields returns the number of fields in each line of a text that may be a table without a header;
+// otherwise 0. Many logs have one comma in each line, so one of two fields must have numbers.
+func tableFields(text []byte) int {
+	records := evenRecords(text)
+	if records == nil || len(records[0]) == 2 && !hasNumbers(records, 0) && !hasNumbers(records, 1) {
+		return 0
+	}
+	return len(records[0])
 }
 
 // isName reports whether a field may be a column's name. The times, addresses and paths in logs are not.
 func isName(field string) bool {
 	const longest = 64
 	odd := func(c rune) bool {
-		return !unicode.IsLetter(c) && !unicode.IsDigit(c) && !strings.ContainsRune(" _.-/()%#?", c)
+		return !unicode.In(c, unicode.Letter, unicode.Mark, unicode.Number, unicode.Sc) && !strings.ContainsRune(" _.-/()[]%#?&'°", c)
 	}
 	begins := strings.IndexFunc(field, func(c rune) bool { return unicode.IsLetter(c) || c == '_' || c == '#' }) == 0
 	return begins && len(field) <= longest && !strings.ContainsFunc(field, odd)

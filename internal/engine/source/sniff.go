@@ -95,7 +95,7 @@ type sniffer struct {
 type traits struct {
 	format   pb.Format
 	guessed  bool   // only the text shows that it is CSV or lines
-	fields   int    // of each line, if it is guessed to be lines though they all have as many
+	fields   int    // of each line, if it is guessed to be lines though it may be a table
 	first    string // see Sniffed.FirstLines
 	stream   bool   // Arrow data is not in the file format
 	document bool   // see Sniffed.Documents
@@ -167,9 +167,7 @@ func (s *sniffer) guess(f *pb.Fragment, t *traits, head []byte) (err error) {
 		t.guessed = true
 	}
 	if t.guessed && t.format == pb.Format_FORMAT_LINES && !asLines && f == s.fragments[0] {
-		if records := evenRecords(head); records != nil {
-			t.fields = len(records[0])
-		}
+		t.fields = tableFields(head)
 	}
 	return nil
 }
@@ -197,13 +195,13 @@ func (s *sniffer) settleGuesses() {
 			s.traits[i].format = format
 		}
 	}
-	const manyFields = 3 // many logs have one comma in each line
+	asCSV, asLines := api.FormatFlag(s.options.FlagTable, "format", "csv"), api.FormatFlag(s.options.FlagTable, "format", "lines")
 	switch name, fields := s.fragments[first].GetName(), s.traits[first].fields; {
 	case s.options.Note == nil:
 	case format == pb.Format_FORMAT_CSV && hasContent(s.fragments[first]):
-		s.options.Note(fmt.Sprintf("%sthat %s is CSV (--format csv, or --format lines)", api.GuessNotePrefix, name))
-	case fields >= manyFields:
-		s.options.Note(fmt.Sprintf("%sthat %s is lines: they have %d fields each, but no header (--format lines, or --format csv)", api.GuessNotePrefix, name, fields))
+		s.options.Note(fmt.Sprintf("%sthat %s is CSV (%s, or %s)", api.GuessNotePrefix, name, asCSV, asLines))
+	case fields > 0:
+		s.options.Note(fmt.Sprintf("%sthat %s is lines: they have %d fields each, but no header (%s, or %s)", api.GuessNotePrefix, name, fields, asLines, asCSV))
 	}
 }
 

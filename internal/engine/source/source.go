@@ -39,6 +39,8 @@ type Options struct {
 	AnyText bool
 	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.
 	AsLines bool
+	// FlagTable is the table that the flags in notes must name; empty if plain flags will do.
+	FlagTable string
 	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
 	Starts *Starts
 	Job    uint64

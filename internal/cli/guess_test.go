@@ -40,6 +40,27 @@ func TestALateDateShowsTheOrderOfAllColumns(t *testing.T) {
 	w.want(w.run("", "run", "--batches", "3", "--sql", "SELECT b FROM input WHERE note = 'end'", "a.csv"), 1, "", "use --csv-date-format %m/%d/%Y")
 }
 
+func TestDroppedNanosecondsAreNotedOnce(t *testing.T) {
+	needSQL(t)
+	const micros, nanos = "2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"
+	w := newWorld(t, map[string]string{
+		"early.csv": "t\n" + nanos + "\n", "late.csv": late("note,t\n", wide+","+micros+"\n", "end,"+nanos),
+		"late.json": late("", `{"note":"`+wide+`","t":["`+micros+`"]}`+"\n", `{"t":["`+nanos+`"]}`),
+	})
+	for _, file := range []string{"early.csv", "late.csv", "late.json"} {
+		got := w.run("", "run", "--sql", "SELECT count(DISTINCT t) AS n FROM input", file)
+		if w.want(got, 0, "n\n1\n"); strings.Count(got.stderr, "guessed TIMESTAMP for the column t, which has nanoseconds (--types") != 1 {
+			t.Errorf("%s: %s", file, got.stderr)
+		}
+	}
+}
+
+func TestAStreamKeepsAPriceWithAnotherZero(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": late("note,price\n", wide+",12.5\n", "end,12.50")})
+	w.want(w.run("", "run", "--until", "now", "--sql", "SELECT price FROM input WHERE note = 'end'", "a.csv"), 0, "price\n12.5\n")
+}
+
 func TestErrorsNameTheFlagsForNumbers(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "id;v\n1;1,234.5\n2;7\n3;8\n", "b.csv": "id,w\n1,NA\n", "late.csv": lateCSV("2", "NA")})

@@ -148,6 +148,7 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 		return err
 	}
 	r.noteChanges(job)
+	r.noteLateDoubts(job)
 	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()
 	if late := job.GetStats().GetCounters().GetCustom()["late"]; late > 0 && dropsLate {
 		r.notef("%s dropped; --late keeps windows open longer, and --keep-late sets such records aside",

@@ -67,3 +67,14 @@ func (r *run) noteChanges(job *pb.Job) {
 		}
 	}
 }
+
+// noteLateDoubts emits the doubts about guessed types that only records after the sample have raised.
+// Workers report them as counters.
+func (r *run) noteLateDoubts(job *pb.Job) {
+	for _, doubt := range slices.Sorted(maps.Keys(job.GetStats().GetCounters().GetCustom())) {
+		tells := func(note string) bool { return strings.HasPrefix(note, doubt) }
+		if strings.HasPrefix(doubt, api.GuessNotePrefix) && !slices.ContainsFunc(job.GetNotes(), tells) {
+			r.notef("%s (--types changes that)", doubt)
+		}
+	}
+}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 )
@@ -51,7 +52,7 @@ func Read(ctx context.Context, in processor.Input, r Request) processor.Records 
 	}
 }
 
-// account counts a batch and reports its bad records.
+// account counts a batch, and reports its bad records and changed values.
 func (r Request) account(ctx context.Context, in processor.Input, d decoded) error {
 	skip := r.Skip
 	if skip == nil {
@@ -66,10 +67,23 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 			return cmp.Or(corruption(ctx, in, bad.File), err)
 		}
 	}
+	for _, c := range d.batch.DroppedNanos {
+		if r.Note != nil {
+			r.Note(TypeGuessNote(c.Type, api.Clip(c.Name, notedNameBytes), "nanoseconds"), 1)
+		}
+	}
 	if r.Count != nil {
 		r.Count(d.batch.NumRows()+int64(len(d.batch.Bad)), d.bytes)
 	}
 	return nil
+}
+
+// notedNameBytes is how much of a column's name fits into a note that is the name of a counter.
+const notedNameBytes = 24
+
+// TypeGuessNote says that a column has values that put its guessed type in doubt.
+func TypeGuessNote(typ, column, has string) string {
+	return fmt.Sprintf("%s%s for the column %s, which has %s", api.GuessNotePrefix, typ, api.SQLName(column), has)
 }
 
 // corruptionBytes is how much of a compressed file's text is read to find damage.

@@ -40,6 +40,9 @@ type Request struct {
 	Skip Skip
 	// Count gets the records and bytes that were read since its last call. It may be nil.
 	Count func(records, bytes int64)
+	// Note is an attempt's Count. It gets a note, without a flag, on each guess that has changed a value.
+	// It may be nil.
+	Note func(note string, times int64)
 }
 
 // Decoder returns a decoder for the request, which knows the schema and whether it is exact.

@@ -74,8 +74,8 @@ func (p *planner) noteColumns() {
 				if c.GetType() == "VARCHAR" && found.Doubt.Other == "DOUBLE" {
 					effect = " sorts and compares it as numbers"
 				}
-				p.noteGuess(fmt.Sprintf("%s for the column %s, which has %s", format.Excerpt([]byte(c.GetType()), shownBytes), api.SQLName(c.GetName()), found.Doubt.Has),
-					p.typeFlag(c, found.Doubt.Other)+effect)
+				note := format.TypeGuessNote(format.Excerpt([]byte(c.GetType()), shownBytes), c.GetName(), found.Doubt.Has)
+				p.source.Note(note + " (" + p.typeFlag(c, found.Doubt.Other) + effect + ")")
 			}
 		}
 		if found.Date != "" && c.GetTimeFormat() != "" && c.GetType() != "VARCHAR" {

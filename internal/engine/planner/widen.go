@@ -40,7 +40,8 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 		c.Empty = c.GetEmpty() && later && !slices.Contains(p.plan.GetPassedOn(), c.GetName())
 	}
 	for _, c := range p.plan.GetColumns() {
-		if p.seen && p.spec.GetFollow() == nil || c.GetType() != "DOUBLE" { // no value is left to compare
+		// A stream's few first records can't tell prices from versions, and it would set 12.50 aside after 12.5.
+		if p.seen || p.spec.GetFollow() != nil || c.GetType() != "DOUBLE" {
 			c.Versions = ""
 		}
 	}

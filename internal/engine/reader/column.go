@@ -47,6 +47,8 @@ type builder struct {
 	children []*builder
 	versions *versions // nil unless the column has Versions
 
+	droppedNanos bool // a time in this batch had digits beyond microseconds
+
 	rows  int
 	nulls []int32 // the rows that are NULL
 	data  []byte

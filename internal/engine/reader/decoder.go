@@ -130,6 +130,8 @@ type Batch struct {
 	arrow.RecordBatch
 	// Bad are in the order of the text.
 	Bad []Bad
+	// DroppedNanos has the guessed columns that lost digits beyond microseconds, each with its time type.
+	DroppedNanos []Column
 
 	offsets []int64
 	files   []fileEnd
@@ -254,6 +256,9 @@ func (d *Decoder) Take() *Batch {
 	batch, rows := d.batch, len(d.batch.offsets)
 	columns := make([]arrow.Array, len(d.builders))
 	for i, b := range d.builders {
+		if typ := b.takeDroppedNanos(); typ != "" && b.column.Guessed {
+			batch.DroppedNanos = append(batch.DroppedNanos, Column{Name: b.column.Name, Type: typ})
+		}
 		data := b.finish()
 		columns[i] = array.MakeFromData(data)
 		data.Release()

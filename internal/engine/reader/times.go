@@ -2,6 +2,7 @@ package reader
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"math"
 	"strings"
@@ -72,7 +73,9 @@ func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 	case m.infinite != 0:
 		ticks = int64(m.infinite) * math.MaxInt64
 	case unit == arrow.Microsecond:
-		ticks = seconds*1e6 + nanos/1e3
+		if ticks = seconds*1e6 + nanos/1e3; nanos%1e3 != 0 {
+			b.droppedNanos = true
+		}
 	case unit == arrow.Nanosecond && max(seconds, -seconds) < math.MaxInt64/int64(1e9):
 		ticks = seconds*1e9 + nanos
 	case unit == arrow.Millisecond && nanos%1e6 == 0:
@@ -84,6 +87,18 @@ func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 	}
 	b.appendBits(uint64(ticks))
 	return true
+}
+
+// takeDroppedNanos returns a type in the builder that has dropped nanoseconds since the last call; "" if
+// there is none.
+func (b *builder) takeDroppedNanos() (typ string) {
+	if b.droppedNanos {
+		typ, b.droppedNanos = b.typ, false
+	}
+	for _, child := range b.children {
+		typ = cmp.Or(typ, child.takeDroppedNanos())
+	}
+	return typ
 }
 
 // parseMoment reads a date or a timestamp in a Column's TimeFormat.

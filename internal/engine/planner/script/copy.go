@@ -27,7 +27,7 @@ func CutCopy(sql string) (string, *Copy, error) {
 	switch {
 	case !s.is(what.from, "(") && s.is(s.find(what, "from"), "from"):
 		return "", nil, s.refuse(statement.from, "COPY … FROM is not supported, because a job has no database: write SELECT * FROM 'file'")
-	case what.isEmpty() || path >= statement.to || s.token(path).quote == 0 && !s.is(path, "stdout"):
+	case what.isEmpty() || path >= statement.to || !s.isDestination(path):
 		return "", nil, s.refuse(min(path, statement.to), copyForm)
 	case options < statement.to && (!s.is(options, "(") || s.next(options) != statement.to):
 		return "", nil, s.refuse(options, copyForm)
@@ -51,6 +51,11 @@ func CutCopy(sql string) (string, *Copy, error) {
 }
 
 const copyForm = "Parser Error: write COPY (query) TO 'file', and options in brackets after it, as in (FORMAT csv, HEADER false)"
+
+// isDestination reports whether a token is a path in quotes, or STDOUT.
+func (s *source) isDestination(i int) bool {
+	return s.token(i).quote != 0 && s.token(i).text != "" || s.is(i, "stdout")
+}
 
 // copied returns the query for what stands between COPY and TO: a query in brackets, or a table and its columns.
 func (s *source) copied(what span) (query string, ok bool) {

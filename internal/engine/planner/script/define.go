@@ -32,6 +32,7 @@ const (
 // macro is a view, or one overload of a macro.
 type macro struct {
 	parameters []parameter
+	scalar     bool
 	// columns is a view's list of column names, in brackets; empty if it has none.
 	columns string
 	// tree is a query whose tokens from the first bracket on are the body.
@@ -107,7 +108,7 @@ func (d *definitions) overload(ctx context.Context, s *source, k *key, in span) 
 			body.to = s.next(body.from)
 		}
 	default:
-		body.to, head = s.find(body, ","), "SELECT "
+		m.scalar, body.to, head = true, s.find(body, ","), "SELECT "
 	}
 	if k.kind != view {
 		m.parameters = s.parameters(s.inside(in.from))

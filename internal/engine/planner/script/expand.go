@@ -152,7 +152,7 @@ func (d *definitions) expandTableFunction(t *tree, p *place) (edit, error) {
 func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
 	name, first := sqlname.Fold(text(p.node, "function_name")), t.at(p.node)
 	overloads := d.macros[key{scalarMacro, name}]
-	if overloads == nil {
+	if overloads == nil || sqlname.Equal(text(p.node, "catalog"), "system") {
 		return edit{}, nil
 	}
 	opener := t.afterName(first)
@@ -164,16 +164,37 @@ func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
 		return edit{}, t.refuse(first, "the macro %s can't have DISTINCT, FILTER, ORDER BY or OVER: write them in its definition", name)
 	}
 	e, given := edit{span: span{first, t.next(opener)}}, t.split(t.inside(opener), ",")
-	qualified := opener-1 > first && !isOwnSchema(nameBefore(p.node))
 	if t.is(first-1, ".") {
 		e.from = t.expressionStart(list[node](p.node, "children")[0], first-1)
 	}
-	if qualified || e.from < first { // x.f(y) is f(x, y)
+	if followsColumn(p.node) || e.from < first { // x.f(y) is f(x, y)
 		given = slices.Insert(given, 0, span{e.from, opener - 2})
 	}
 	var err error
 	e.text, err = d.call(t, opener-1, overloads, t.arguments(p, given))
+	if t.readsAsReference(p, e.text) {
+		e.text = "coalesce" + e.text
+	}
 	return e, err
+}
+
+// readsAsReference reports whether DuckDB would take SQL in the place of a node for a position or an alias in
+// the SELECT list, as in ORDER BY (1).
+func (t *tree) readsAsReference(p *place, sql string) bool {
+	words := slices.DeleteFunc(newSource(sql).tokens, func(t token) bool { return t.word == "(" || t.word == ")" })
+	if len(words) != 1 {
+		return false
+	}
+	isNumber := strings.Trim(words[0].text, "0123456789") == ""
+	isGroup := slices.ContainsFunc(list[node](p.parent.node, "group_expressions"), func(e node) bool { return t.at(e) == t.at(p.node) })
+	sortsRows := p.parent.parent.is("ORDER_MODIFIER") && !p.parent.parent.parent.is("FUNCTION")
+	return isNumber && isGroup || sortsRows || p.parent.is("DISTINCT_MODIFIER")
+}
+
+// followsColumn reports whether a call is written as x.f(). The tree has x as the function's schema.
+func followsColumn(function node) bool {
+	before := nameBefore(function)
+	return len(before) > 0 && !isOwnSchema(before) && !sqlname.Equal(before[0], "system")
 }
 
 // nameBefore returns the names before a function's own: a schema, or the column of a call like x.f().
@@ -225,35 +246,34 @@ func (t *tree) isColumn(p *place) bool {
 
 // call returns the body of the overload that takes some arguments. Name is the token of the macro's name.
 func (d *definitions) call(t *tree, name int, overloads []*macro, arguments []argument) (string, error) {
-	var bodies, signatures []string
+	var fitting []*macro
+	var signatures []string
 	for _, m := range overloads {
 		signatures = append(signatures, m.signature(t.token(name).text))
-		if bound, fits := m.bind(arguments); fits {
-			body, err := d.substitute(m, bound)
-			if err != nil {
-				return "", err
-			}
-			bodies = append(bodies, body)
+		if _, fits := m.bind(arguments); fits {
+			fitting = append(fitting, m)
 		}
 	}
-	switch len(bodies) {
+	switch len(fitting) {
 	case 0:
 		return "", t.refuse(name, "the arguments don't fit the macro: call it as %s", strings.Join(signatures, " or "))
 	case 1:
-		return bodies[0], nil
+		bound, _ := fitting[0].bind(arguments)
+		return d.substitute(fitting[0], bound)
 	}
 	return "", t.refuse(name, "the arguments fit several overloads of the macro, and types can't choose one here: give the overloads different names")
 }
 
-// substitute returns a macro's body with arguments in place of its parameters. The names in an argument keep
-// their meaning, even if a lambda or a subquery of the body has the same ones.
+// substitute returns a macro's body with arguments in place of its parameters. As in DuckDB, the names in an
+// argument of a scalar macro keep their meaning, even if a lambda or a subquery of the body has the same
+// ones. Those in an argument of a table macro can mean the body's columns.
 func (d *definitions) substitute(m *macro, arguments []argument) (string, error) {
 	changed, size := d.renameLambdas(m, arguments), 0
 	passed := map[int][]string{} // the arguments that each subquery reads, by its opening bracket
 	for _, p := range m.all {
 		at := m.at(p.node)
 		i := m.parameter(m.token(at).text)
-		if i < 0 || !m.isColumn(p) || changed[at] != "" || m.inLambdaOf(p, m.token(at).text) {
+		if i < 0 || !m.isColumn(p) || changed[at] != "" || m.inLambdaOf(p, m.token(at).text) || m.isOfTable(p) {
 			continue
 		}
 		changed[at] = "(" + arguments[i].sql + ")"
@@ -261,7 +281,7 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 			return "", errTooLarge
 		}
 		// A table function takes a name as text, as in query_table(t).
-		if subquery := m.outermostQuery(at); subquery >= 0 && len(arguments[i].columns) > 0 && !m.namesTable(p) {
+		if subquery := m.outermostQuery(at); m.scalar && subquery >= 0 && len(arguments[i].columns) > 0 && !m.namesTable(p) {
 			name := d.newName()
 			passed[subquery], changed[at] = append(passed[subquery], changed[at]+" AS "+name), name
 		}
@@ -275,6 +295,18 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 		}
 	}
 	return m.oneLine(m.body, changed), nil
+}
+
+// isOfTable reports whether a node is a column after the name of one of the tree's tables, as in t.a.
+func (t *tree) isOfTable(column *place) bool {
+	parts := list[string](column.node, "column_names")
+	return len(parts) > 1 && slices.ContainsFunc(t.all, func(p *place) bool {
+		name := text(p.node, "alias")
+		if r := t.refAt(p); name == "" && r != nil {
+			name = r.defaultAlias()
+		}
+		return p.node["class"] == nil && sqlname.Equal(cmp.Or(name, text(p.node, "table_name")), parts[0])
+	})
 }
 
 // namesTable reports whether a node is in the call of a function that reads a table or files.
@@ -306,7 +338,11 @@ func (t *tree) lambdaParameters(p *place) (names []string) {
 	}
 	function := text(p.parent.node, "function_name")
 	takesLambda := strings.HasPrefix(function, "list_") || strings.HasPrefix(function, "array_") || slices.Contains([]string{"apply", "filter", "reduce"}, function)
-	if arguments := list[node](p.parent.node, "children"); !takesLambda || len(arguments) < 2 || t.at(arguments[1]) != t.at(p.node) {
+	arguments, second := list[node](p.parent.node, "children"), 1
+	if followsColumn(p.parent.node) {
+		second = 0
+	}
+	if !takesLambda || len(arguments) <= second || t.at(arguments[second]) != t.at(p.node) {
 		return nil
 	}
 	for _, parameter := range t.places(child(p.node, "lhs")) {

@@ -105,6 +105,18 @@ func TestScriptsGiveDuckDBsAnswer(t *testing.T) {
 		{"CREATE MACRO add_all(v, n) AS list_transform(v, a -> a + n)", "SELECT add_all(l, a) FROM t"},
 		{"CREATE MACRO add_all(v, n) AS list_transform(v, lambda a: {a: a + n})", "SELECT add_all(l, a) FROM t"},
 		{"CREATE MACRO add_all(v, n) AS [a + n FOR a IN v IF a > 1]", "SELECT add_all(l, a) FROM t"},
+		{"CREATE MACRO add_all(v, n) AS v.list_transform(a -> a + n)", "SELECT add_all(l, a) FROM t"},
+		{"CREATE MACRO shadow(v, x) AS v.apply(lambda x: x + 1)", "SELECT shadow(l, 10) FROM t"},
+		{"CREATE MACRO one() AS 1", "SELECT a FROM t ORDER BY one() DESC, a"},
+		{"CREATE MACRO one() AS 1", "SELECT count(*), one() FROM t GROUP BY one()"},
+		{"CREATE MACRO one() AS 1", "SELECT count(*) FROM (SELECT DISTINCT ON (one()) a FROM t)"},
+		{"CREATE MACRO same(x) AS x", "SELECT -a AS a FROM t ORDER BY same(a)"},
+		{"CREATE MACRO same(x) AS x", "SELECT DISTINCT same(s) FROM t GROUP BY same(s) ORDER BY same(s)"},
+		{"CREATE MACRO same(x) AS x", "SELECT string_agg(DISTINCT same(s) ORDER BY same(s)) FROM t"},
+		{"CREATE MACRO upper(x) AS system.main.upper(x) || '!'", "SELECT upper('a')"},
+		{"CREATE MACRO largest(u, x) AS (SELECT max(u.a) + min(x.a) FROM u, t AS x)", "SELECT largest(1, 2)"},
+		{"CREATE MACRO total(c) AS TABLE SELECT sum(c) FROM t", "FROM total(a + 1)"},
+		{"CREATE MACRO pick(name, c) AS TABLE SELECT c FROM query_table(name)", "FROM pick(t, s)"},
 		{"CREATE MACRO shadow(x) AS list_transform([x], x -> x + 1)", "SELECT shadow(a) FROM t"},
 		{"CREATE MACRO top(n, least := 0) AS TABLE SELECT a, n AS k FROM t WHERE a > least ORDER BY a DESC LIMIT n", "SELECT a, b.* FROM top(1), top(2, least := 1) b(x, y) ORDER BY ALL"},
 		{"CREATE MACRO above(n) AS TABLE (SELECT name FROM u WHERE a > n), (n, m) AS TABLE (SELECT m AS name)", "SELECT a, name FROM t, above(t.a) UNION ALL SELECT 0, name FROM above(1, 'z') ORDER BY ALL"},
@@ -132,6 +144,17 @@ func TestScriptsGiveDuckDBsAnswer(t *testing.T) {
 		if strings.Count(query, "\n") != strings.Count(c[0], "\n")+1 {
 			t.Errorf("%s became %q, which has other lines", c, query)
 		}
+	}
+}
+
+func TestStringsOnTwoLinesStayOne(t *testing.T) {
+	db := open(t)
+	q, err := Read(t.Context(), db, "CREATE MACRO m(x) AS 'a'\n'b' || x; SELECT m('c'\n'd') AS s")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, want := answer(t, db, q.tree.text), answer(t, db, "SELECT 'abcd' AS s"); got != want {
+		t.Errorf("got %s, want %s", got, want)
 	}
 }
 
@@ -184,11 +207,13 @@ func TestCutCopy(t *testing.T) {
 		"CREATE VIEW v AS FROM t;\ncopy\n(\nFROM v) TO 'a''b' ;":           `"CREATE VIEW v AS FROM t;\n\n\nFROM v" &{a'b []}`,
 		`COPY t TO 'x' WITH (FORMAT csv, HEADER, PARTITION_BY (a, "B"))`:   `"FROM t" &{x [{format csv []} {header true []} {partition_by  [{ a []} { B []}]}]}`,
 		`COPY main.t (a, b) TO STDOUT (DELIMITER E'\t', ROW_GROUP_SIZE 9)`: `"SELECT a, b FROM main.t" &{/dev/stdout [{delimiter ` + "\t" + ` []} {row_group_size 9 []}]}`,
-		"COPY t FROM 'x'":              "COPY … FROM is not supported",
-		"COPY t TO 'x' CSV HEADER":     "options in brackets",
-		"COPY (FROM t TO 'x'":          "write COPY (query) TO",
-		"COPY":                         "write COPY (query) TO",
-		"COPY t TO 'x' (FORMAT = csv)": "the option FORMAT of COPY needs one value",
+		`COPY t TO E'\x41\101\q\''`:                                        `"FROM t" &{AAq' []}`,
+		"COPY t TO ''":                                                     "write COPY (query) TO",
+		"COPY t FROM 'x'":                                                  "COPY … FROM is not supported",
+		"COPY t TO 'x' CSV HEADER":                                         "options in brackets",
+		"COPY (FROM t TO 'x'":                                              "write COPY (query) TO",
+		"COPY":                                                             "write COPY (query) TO",
+		"COPY t TO 'x' (FORMAT = csv)":                                     "the option FORMAT of COPY needs one value",
 	} {
 		query, c, err := CutCopy(sql)
 		if got := fmt.Sprintf("%q %v", query, c); err == nil && got != want || err != nil && !strings.Contains(err.Error(), want) {

@@ -3,6 +3,7 @@ package script
 import (
 	"cmp"
 	"slices"
+	"strconv"
 	"strings"
 	"unicode"
 	"unicode/utf8"
@@ -137,8 +138,8 @@ func quoted(text string, backslashes bool) (token, int) {
 	for quote, i := text[0], 1; i < len(text); i++ {
 		switch more := i+1 < len(text); {
 		case more && backslashes && text[i] == '\\':
-			i++
-			value = append(value, cmp.Or(escapes[text[i]], text[i]))
+			c, size := unescape(text[i:])
+			value, i = append(value, c), i+size-1
 			continue
 		case more && text[i] == quote && text[i+1] == quote:
 			i++
@@ -150,7 +151,13 @@ func quoted(text string, backslashes bool) (token, int) {
 	return endless, len(text)
 }
 
-var escapes = map[byte]byte{'t': '\t', 'n': '\n', 'r': '\r'}
+// unescape returns the byte for the escape at the start of a text, such as \t or \x01, and the escape's length.
+func unescape(text string) (c byte, size int) {
+	if value, _, rest, err := strconv.UnquoteChar(text, 0); err == nil && strings.Contains("bfnrtx0123", text[1:2]) {
+		return byte(value), len(text) - len(rest)
+	}
+	return text[1], 2
+}
 
 // token returns a token by its index; the zero token beyond the ends.
 func (s *source) token(i int) token {
@@ -223,7 +230,11 @@ func lineBreaks(text string) string { return strings.Repeat("\n", strings.Count(
 func (s *source) oneLine(in span, changed map[int]string) string {
 	var line strings.Builder
 	for i := in.from; i < in.to; i++ {
-		if i > in.from && s.token(i).from > s.token(i-1).to {
+		switch {
+		case i == in.from || s.token(i).from == s.token(i-1).to:
+		case s.token(i).quote == '\'' && s.token(i-1).quote == '\'': // only a line break joins two strings
+			line.WriteByte('\n')
+		default:
 			line.WriteByte(' ')
 		}
 		line.WriteString(cmp.Or(changed[i], s.written(span{i, i + 1})))

@@ -9,9 +9,12 @@ import (
 
 func TestReaderFunctionsGiveDuckDBsAnswer(t *testing.T) {
 	w, answer := shop(t)
+	if err := os.Mkdir(filepath.Join(w.dir, "k=7"), 0o700); err != nil {
+		t.Fatal(err)
+	}
 	for name, text := range map[string]string{
 		"de.txt": "made today\n#x\nn|d|p\n'1|a'|31.01.2026|1.234,5\nNA|01.02.2026|2,5\n", "bare.csv": "1,a\n2,b\n", "latin.csv": "k\n\xe4\n",
-		"short.csv": "a,b,c\n1,2,3\n4,5\n", "bad.csv": "a,b\n1,2\nx,3\n4,5,6\n7,8\n", "more.csv": "country,size\nFR,3\n",
+		"k=7/h.csv": "a\n1\n", "short.csv": "a,b,c\n1,2,3\n4,5\n", "bad.csv": "a,b\n1,2\nx,3\n4,5,6\n7,8\n", "more.csv": "country,size\nFR,3\n",
 		"e.jsonl": `{"a": 1, "b": {"c": 2}}` + "\n" + `{"a": 2, "z": 0}` + "\n", "list.json": `[{"a": 1}, {"a": 2}]`,
 	} {
 		w.write(name, text)
@@ -30,6 +33,7 @@ func TestReaderFunctionsGiveDuckDBsAnswer(t *testing.T) {
 			FROM read_parquet(['orders/year=2020/*', 'orders/year=2021/*'], filename = true, hive_partitioning = false) a
 			JOIN parquet_scan('orders/*/*.parquet', filename = true) b USING (n)`,
 		`SELECT (SELECT max(id) FROM 'customers.csv'), count(*) FROM 'more.csv'`,
+		`SELECT *, parse_filename(h.filename) AS f FROM read_csv('k=7/h.csv', columns = {n: 'INT'}, header = true, hive_partitioning = true) h`,
 		`SELECT 42, 'é', sum(i) FROM range(10) r(i)`,
 		`PIVOT (VALUES ('a', 1), ('b', 2)) v(k, n) ON k USING sum(n)`,
 	} {
@@ -97,6 +101,7 @@ func TestCopy(t *testing.T) {
 		"COPY (SELECT 1) TO 'x.csv' (FORMAT xlsx)":             "write csv, json",
 		"COPY (SELECT 1) TO 'x/' (DELIMITER '|')":              "always have a header and commas",
 		"COPY (SELECT 1) TO 's3://b/x.csv'":                    "s3:// is not supported",
+		"COPY (SELECT 1) TO './' (OVERWRITE)":                  "would remove all files",
 		"COPY (SELECT 1) TO 'out' (OVERWRITE false)":           "already exists",
 		"COPY (FROM read_csv(['c.csv.gz'])) TO './c.csv.gz'":   "also an input",
 		"COPY (SELECT 1) TO 'x' (PARTITION_BY a, APPEND true)": "APPEND is not supported",
@@ -118,23 +123,24 @@ func TestCheckParsesQueries(t *testing.T) {
 		"job.yaml:3:10: stages[1].sql is wrong: Parser Error", "stages[2].repeat.stages[0].sql is wrong: there is no table \"frist\"",
 		"stages[2].repeat.until is wrong: Catalog Error", "stages[3].sql is wrong: COPY: the option LEVEL")
 	for query, help := range map[string]string{
-		"FROM read_csv('a', delimm = ';')":             "the option delimm is not supported: did you mean",
-		"FROM read_parquet('a', header = true)":        "the options are filename,",
-		"FROM read_csv('a', quote = 'ab')":             "read_csv: quote",
-		"FROM read_csv('a', header = 'maybe')":         "the option header is \"maybe\"",
-		"FROM read_csv('a', types = {'a': 'INT) --'})": "no type",
-		"FROM read_csv(upper('a'))":                    "must be a constant",
-		"FROM read_csv([])":                            "must be a path",
-		"FROM read_json('https://x/a.json')":           "https:// is not supported",
-		"FROM read_json('a', records = false)":         "the option records",
-		"FROM delta_scan('a')":                         "delta_scan is not supported: export",
-		"FROM iceberg_scan('a')":                       "iceberg_scan is not supported: export",
-		"FROM postgres_scan('a', 'b', 'c')":            "psql --csv",
-		"FROM sqlite_scan('a', 'b')":                   "sqlite_scan is not supported",
-		"FROM parquet_metadata('a')":                   "millrace describe",
-		"FROM read_xlsx('a')":                          "read_xlsx is not supported",
-		"FROM histogram_values(t, a)":                  "SELECT histogram(x)",
-		"CREATE VIEW v AS FROM glob('/*'); FROM v":     "glob is not supported",
+		"FROM read_csv('a', delimm = ';')":                                    "the option delimm is not supported: did you mean",
+		"FROM read_json('a', columns = {a: 'INT'}, hive_partitioning = true)": "hide the folder columns",
+		"FROM read_parquet('a', header = true)":                               "the options are filename,",
+		"FROM read_csv('a', quote = 'ab')":                                    "read_csv: quote",
+		"FROM read_csv('a', header = 'maybe')":                                "the option header is \"maybe\"",
+		"FROM read_csv('a', types = {'a': 'INT) --'})":                        "no type",
+		"FROM read_csv(upper('a'))":                                           "must be a constant",
+		"FROM read_csv([])":                                                   "must be a path",
+		"FROM read_json('https://x/a.json')":                                  "https:// is not supported",
+		"FROM read_json('a', records = false)":                                "the option records",
+		"FROM delta_scan('a')":                                                "delta_scan is not supported: export",
+		"FROM iceberg_scan('a')":                                              "iceberg_scan is not supported: export",
+		"FROM postgres_scan('a', 'b', 'c')":                                   "psql --csv",
+		"FROM sqlite_scan('a', 'b')":                                          "sqlite_scan is not supported",
+		"FROM parquet_metadata('a')":                                          "millrace describe",
+		"FROM read_xlsx('a')":                                                 "read_xlsx is not supported",
+		"FROM histogram_values(t, a)":                                         "SELECT histogram(x)",
+		"CREATE VIEW v AS FROM glob('/*'); FROM v":                            "glob is not supported",
 	} {
 		w.want(w.run("", "check", query), 2, "", help)
 	}

@@ -122,7 +122,11 @@ func (c *copyTarget) apply(job *Job) error {
 	case c.isFolder() && (job.CSV.NoHeader || cmp.Or(job.CSV.Delimiter, ',') != ','):
 		return errors.New("the CSV files in a folder always have a header and commas: remove HEADER and DELIMITER, or write one file")
 	case c.isFolder():
-		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Overwrite: c.overwrite != nil && *c.overwrite}
+		empties := c.overwrite != nil && *c.overwrite
+		if empties && !c.asksForFolder() { // DuckDB would touch no file
+			return fmt.Errorf("OVERWRITE would remove all files in the folder %s: add PER_THREAD_OUTPUT if you mean that, or name a file", c.path)
+		}
+		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Overwrite: empties}
 	case job.Spec.GetFollow() != nil:
 		return errors.New("a stream never ends, so it can't finish one file: write to a folder, as in TO 'out/'")
 	case c.path != "/dev/stdout":
@@ -131,8 +135,11 @@ func (c *copyTarget) apply(job *Job) error {
 	return nil
 }
 
+// asksForFolder reports whether an option makes the path a folder.
+func (c *copyTarget) asksForFolder() bool { return c.perThread || len(c.partitionBy) > 0 }
+
 func (c *copyTarget) isFolder() bool {
-	return c.perThread || len(c.partitionBy) > 0 || strings.HasSuffix(c.path, "/") || strings.Contains(c.path, "://")
+	return c.asksForFolder() || strings.HasSuffix(c.path, "/") || strings.Contains(c.path, "://")
 }
 
 // compress gives a Parquet sink its options. The name of any other file decides its compression.

@@ -112,18 +112,28 @@ func (r *reader) finish() error {
 	for i, typ := range r.types {
 		r.declare(names[i], typ)
 	}
-	if !r.undetected {
-		return nil
-	}
-	if r.columns == nil {
+	if r.undetected && r.columns == nil {
 		return errors.New("auto_detect = false needs the columns, as in columns = {'id': 'BIGINT'}")
 	}
 	if r.source.GetFormat() == pb.Format_FORMAT_CSV {
+		r.finishCSV()
+	}
+	if r.columns != nil && r.source.GetHivePartitioning() {
+		return errors.New("columns would hide the folder columns of hive_partitioning: leave it out, and cast the columns in the query")
+	}
+	return nil
+}
+
+func (r *reader) finishCSV() {
+	if r.undetected {
 		c := r.csv()
 		c.Delimiter, c.Quote, c.Comment = cmp.Or(c.Delimiter, new(",")), cmp.Or(c.Quote, new(`"`)), cmp.Or(c.Comment, new(""))
 		c.Header, c.Skip = cmp.Or(c.Header, new(false)), cmp.Or(c.Skip, new(uint32(0)))
 	}
-	return nil
+	// Only strict_mode = false may drop further fields. Otherwise they stay visible, and so do folder columns.
+	if c := r.source.GetCsv(); c == nil || c.Strict == nil || c.GetStrict() {
+		r.columns = nil
+	}
 }
 
 // selectFrom returns the SQL that shows the reader's table with the columns that the call asks for.

@@ -151,7 +151,7 @@ func limitWorkerMemory(memoryBytes int64) {
 	if os.Getenv("GOMEMLIMIT") != "" {
 		return
 	}
-	debug.SetMemoryLimit(max(memoryBytes/2, minGoMemory)) // Go gets half; the rest is for DuckDB
+	debug.SetMemoryLimit(max(memoryBytes/2, minGoMemory)) // a soft limit; DuckDB's memory comes on top
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(workerGC)
 	}

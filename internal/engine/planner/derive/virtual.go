@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 )
 
 // reach appends the virtual columns that a query needs to its tables. A query needs one if DuckDB can't bind
@@ -181,36 +182,76 @@ func (d *deriver) leaveOut(ctx context.Context, t any, n, table node) error {
 
 // writeRows replaces a table's name, used as a value, by a struct of the table's own columns.
 func (d *deriver) writeRows(ctx context.Context, t any, n, table node) error {
-	isRow := func(e node) bool { return sameName(plainName(e), alias(table)) }
-	if !slices.ContainsFunc(expressions, func(key string) bool { return anywhere(n[key], isRow) }) {
-		return nil
-	}
-	columns, err := d.columnsOf(ctx, t, child(n, "from_table"))
-	if err != nil || hasColumn(columns, alias(table)) || d.isVirtual(alias(table)) {
+	uses, err := d.rowUses(ctx, t, n, table)
+	if len(uses) == 0 || err != nil {
 		return err
 	}
-	fields := make([]string, len(d.in.Columns))
-	for i, c := range d.in.Columns {
-		fields[i] = fmt.Sprintf("%s := %s.%[1]s", quote(c.GetName()), quote(alias(table)))
-	}
-	row, err := expression(ctx, d.q, "struct_pack("+strings.Join(fields, ", ")+")")
+	row, err := d.rowOf(ctx, table, d.in.Columns)
 	if err != nil {
 		return err
 	}
-	for _, item := range nodes(n, "select_list") {
-		if isRow(item) && text(item, "alias") == "" {
-			item["alias"] = names(item)[0]
+	for _, at := range uses {
+		if at.key == "select_list" && text(at.node, "alias") == "" {
+			at.node["alias"] = names(at.node)[0]
 		}
-	}
-	for _, key := range expressions {
-		n[key] = rewrite(n[key], func(e node) (node, bool) {
-			if !isRow(e) {
-				return e, false
-			}
-			return aliased(copyOf(row), e["alias"]), true
-		})
+		overwrite(at.node, aliased(copyOf(row), at.node["alias"]))
 	}
 	return nil
+}
+
+// rowUses returns the places in a SELECT where a table's name means its row, and not a column, an alias or a
+// lambda's parameter. There, a struct of all columns gives the same plan.
+func (d *deriver) rowUses(ctx context.Context, t any, n, table node) ([]*place, error) {
+	uses := find(n, func(e node) bool { return sameName(plainName(e), alias(table)) })
+	if len(uses) == 0 {
+		return nil, nil
+	}
+	root, isOne := t.(node)
+	if !isOne {
+		root = t.([]any)[len(t.([]any))-1].(node)
+	}
+	plan := d.unnamedPlan(ctx, root)
+	if plan == nil { // the query may bind only after the rewrite, or after its PIVOT has run
+		return d.likelyRowUses(ctx, t, n, table, uses)
+	}
+	row, err := d.rowOf(ctx, table, d.columns)
+	if err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(uses, func(at *place) bool {
+		written := maps.Clone(at.node)
+		defer overwrite(at.node, written)
+		overwrite(at.node, aliased(copyOf(row), written["alias"]))
+		return !reflect.DeepEqual(plan, d.unnamedPlan(ctx, root))
+	}), nil
+}
+
+// likelyRowUses keeps the uses of a table's name in a SELECT's expressions, unless a column has that name.
+func (d *deriver) likelyRowUses(ctx context.Context, t any, n, table node, uses []*place) ([]*place, error) {
+	uses = slices.DeleteFunc(uses, func(at *place) bool {
+		for at.parent.parent != nil {
+			at = at.parent
+		}
+		return !slices.Contains(expressions, at.key)
+	})
+	if len(uses) == 0 {
+		return nil, nil
+	}
+	columns, err := d.columnsOf(ctx, t, child(n, "from_table"))
+	if err != nil || hasColumn(columns, alias(table)) || d.isVirtual(alias(table)) {
+		return nil, err
+	}
+	return uses, nil
+}
+
+// rowOf returns a struct of a table's first columns.
+func (d *deriver) rowOf(ctx context.Context, table node, columns []*pb.Column) (node, error) {
+	fields := format.NamesOf(columns)
+	copy(fields, elements[string](table, "column_name_alias"))
+	for i, name := range fields {
+		fields[i] = fmt.Sprintf("%s := %s.%[1]s", quote(name), quote(alias(table)))
+	}
+	return expression(ctx, d.q, "struct_pack("+strings.Join(fields, ", ")+")")
 }
 
 // isOrderByAll reports whether a term of ORDER BY means all columns of the answer.

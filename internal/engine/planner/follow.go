@@ -227,20 +227,12 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 	if b.spec.GetFollow().GetKeepLate() || d.Groups.Window == nil {
 		return d, nil
 	}
-	query, narrow := cmp.Or(d.Partial, d.Whole), *d // d may be shared
-	reads, err := derive.ReadsOf(ctx, b.queries, query, b.inputTable(d.BatchColumns))
-	if err != nil || slices.Contains(reads.Members, "") { // it may read all columns
-		return d, err
-	}
-	unread := func(c *pb.Column) bool { return slices.Contains(reads.Unread, c.GetName()) }
+	dropped, err := derive.Droppable(ctx, b.queries, cmp.Or(d.Partial, d.Whole), b.inputTable(d.BatchColumns))
+	unread := func(c *pb.Column) bool { return slices.Contains(dropped, c.GetName()) }
+	narrow := *d // d may be shared
 	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)
-	// The query may name a column that it doesn't read, so check that it still binds.
-	narrowed, err := derive.ReadsOf(ctx, b.queries, query, b.inputTable(narrow.BatchColumns))
-	if err != nil || slices.Contains(narrowed.Members, "") || len(narrow.BatchColumns) == 0 {
-		return d, err
-	}
 	b.flow.columns = slices.DeleteFunc(slices.Clone(b.flow.columns), unread)
-	return &narrow, nil
+	return &narrow, err
 }
 
 // addTime adds the timeColumns to the rows.

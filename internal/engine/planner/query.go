@@ -136,21 +136,25 @@ func (b *builder) checksMembers() bool {
 // findReads finds what a query reads of the source's text, if that matters. In a JSON object of which it reads all
 // fields, an unknown one makes the record bad. A column that it ignores may have any value, even if a stream
 // converts it, or a batch is stored to be scanned again.
-func (b *builder) findReads(ctx context.Context, query string) error {
-	hasEmpty := slices.ContainsFunc(b.plan.GetColumns(), (*pb.Column).GetEmpty)
-	matters := b.checksMembers() || hasEmpty || b.traits.Rescans
-	if !matters || !b.flow.source || !b.flow.isText() {
+func (b *builder) findReads(ctx context.Context, query string) (err error) {
+	if !b.flow.source || !b.flow.isText() {
 		return nil
 	}
-	reads, err := derive.ReadsOf(ctx, b.queries, query, b.sourceTable(b.flow.columns))
+	in := b.sourceTable(b.flow.columns)
+	if b.checksMembers() {
+		if b.flow.members, err = derive.Members(ctx, b.queries, query, in); err != nil {
+			return err
+		}
+	}
+	if hasEmpty := slices.ContainsFunc(b.plan.GetColumns(), (*pb.Column).GetEmpty); !hasEmpty && !b.traits.Rescans {
+		return nil
+	}
+	unread, err := derive.Unread(ctx, b.queries, query, in)
 	for _, c := range b.plan.GetColumns() {
-		c.Empty = c.GetEmpty() && (!slices.Contains(reads.Unread, c.GetName()) || b.graph.source.readers > 1)
+		c.Empty = c.GetEmpty() && (!slices.Contains(unread, c.GetName()) || b.graph.source.readers > 1)
 	}
 	if b.traits.Rescans {
-		b.flow.unread = reads.Unread
-	}
-	if b.checksMembers() {
-		b.flow.members = reads.Members
+		b.flow.unread = unread
 	}
 	return err
 }

@@ -11,21 +11,58 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Reads is what a query reads of its input's columns. Where DuckDB's plan can't tell, it reads everything.
-type Reads struct {
-	// Unread are the columns on which the answer doesn't depend.
-	Unread []string
-	// Members are the columns that it reads whole: it would also read a field of a STRUCT that the sample didn't
-	// have. They include the empty name if it would read another column, as `*` does.
-	Members []string
+// The functions in this file say what a query over input or batch reads of the input's columns. Where DuckDB's plan
+// can't tell, it reads everything.
+
+// Unread returns the columns on which a query's answer doesn't depend.
+func Unread(ctx context.Context, q Querier, query string, in Table) (names []string, err error) {
+	use := (&deriver{q: q, in: in}).uses(ctx, query)
+	for i, c := range in.Columns {
+		if use(i) == bound.Unread {
+			names = append(names, c.GetName())
+		}
+	}
+	return names, ctx.Err()
+}
+
+// Droppable returns the Unread columns if the query means the same without them. It doesn't if it names one of
+// them, or counts on the position of a later column.
+func Droppable(ctx context.Context, q Querier, query string, in Table) ([]string, error) {
+	unread, err := Unread(ctx, q, query, in)
+	if len(unread) == 0 || len(unread) == len(in.Columns) || err != nil {
+		return nil, err
+	}
+	d := &deriver{q: q, in: in}
+	root, err := d.chain(ctx, []string{query})
+	if err != nil {
+		return nil, ctx.Err()
+	}
+	plan, err := d.boundPlan(ctx, root)
+	if err != nil {
+		return nil, ctx.Err()
+	}
+	var kept []any
+	for _, c := range d.columns {
+		if !slices.Contains(unread, c.GetName()) {
+			kept = append(kept, column(c.GetName()))
+		}
+	}
+	for _, table := range find(root, isData) {
+		replaceTable(table.node, selectNode(kept, tableRef(microBatch, "")))
+	}
+	if narrowed, err := d.boundPlan(ctx, root); err != nil || !narrowed.Same(plan) {
+		return nil, ctx.Err()
+	}
+	return unread, nil
 }
 
 // another names a column or field that stands for those that the sample didn't have. Its last byte keeps it apart
 // from real names.
 const another = "another member\x01"
 
-// ReadsOf returns what a query over input or batch reads.
-func ReadsOf(ctx context.Context, q Querier, query string, in Table) (reads Reads, err error) {
+// Members returns the columns that a query reads whole: it would also read a field of a STRUCT that the sample didn't
+// have. They include the empty name if it would read another column, as `*` does.
+func Members(ctx context.Context, q Querier, query string, in Table) (names []string, err error) {
 	columns, wholes := in.Columns, make([][][]string, len(in.Columns))
 	in.Columns = nil
 	for i, c := range columns {
@@ -36,16 +73,15 @@ func ReadsOf(ctx context.Context, q Querier, query string, in Table) (reads Read
 	in.Columns = append(in.Columns, &pb.Column{Name: another, Type: "INTEGER"})
 	use := (&deriver{q: q, in: in}).uses(ctx, query)
 	if use(len(columns)) != bound.Unread {
-		reads.Members = []string{""}
+		names = []string{""}
 	}
 	for i, c := range columns {
-		if use(i) == bound.Unread {
-			reads.Unread = append(reads.Unread, c.GetName())
-		} else if len(wholes[i]) == 0 || slices.ContainsFunc(wholes[i], func(path []string) bool { return use(i, path...) != bound.Unread }) {
-			reads.Members = append(reads.Members, c.GetName())
+		isRead := func(path []string) bool { return use(i, path...) != bound.Unread }
+		if len(wholes[i]) == 0 && isRead(nil) || slices.ContainsFunc(wholes[i], isRead) {
+			names = append(names, c.GetName())
 		}
 	}
-	return reads, ctx.Err()
+	return names, ctx.Err()
 }
 
 // withAnother adds the field another to a STRUCT and to its nested STRUCTs. It also returns the paths through

@@ -61,6 +61,28 @@ func TestPassedOn(t *testing.T) {
 	}
 }
 
+// An unread column may become NULL. It may be dropped only if no other column then takes its place.
+func TestUnread(t *testing.T) {
+	w := openWorld(t)
+	in := Table{Columns: []*pb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "BIGINT"}, {Name: "l", Type: "BIGINT[]"}}}
+	for query, want := range map[string]struct{ unread, droppable string }{
+		"SELECT sum(b) FROM input GROUP BY l":                      {"a", "a"},
+		"SELECT max(e) FROM (FROM batch), unnest(l) t(e)":          {"a b", "a b"},
+		"SELECT count(*) FROM input":                               {"a b l", ""},
+		"SELECT b FROM (SELECT a, b FROM input)":                   {"a l", ""},
+		"SELECT max(#2), max(l) FROM input":                        {"a", ""},
+		"SELECT #5 FROM input x, input y":                          {"a l", ""},
+		"SELECT z FROM (SELECT *, a + 1 FROM input) t(w, x, y, z)": {"b l", ""},
+	} {
+		if got, err := Unread(t.Context(), w.db, query, in); err != nil || strings.Join(got, " ") != want.unread {
+			t.Errorf("%s: %q are unread, want %q: %v", query, got, want.unread, err)
+		}
+		if got, err := Droppable(t.Context(), w.db, query, in); err != nil || strings.Join(got, " ") != want.droppable {
+			t.Errorf("%s: %q can be dropped, want %q: %v", query, got, want.droppable, err)
+		}
+	}
+}
+
 // A query reads a column whole if another field would change what it reads.
 func TestMembers(t *testing.T) {
 	w := openWorld(t)
@@ -89,9 +111,9 @@ func TestMembers(t *testing.T) {
 		"SELECT count(*) FROM (SELECT to_json(s), filename FROM input)": "",
 		"SELECT x FROM (SELECT s.x, id FROM input) WHERE id > 0":        "id",
 	} {
-		got, err := ReadsOf(t.Context(), w.db, query, in)
-		if strings.Join(got.Members, " ") != want || err != nil {
-			t.Errorf("%s: got %q, %v, want %q", query, got.Members, err, want)
+		got, err := Members(t.Context(), w.db, query, in)
+		if strings.Join(got, " ") != want || err != nil {
+			t.Errorf("%s: got %q, %v, want %q", query, got, err, want)
 		}
 	}
 }

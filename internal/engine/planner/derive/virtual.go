@@ -174,6 +174,10 @@ func (d *deriver) leaveOut(ctx context.Context, t any, n, table node) error {
 			if class(e) == "STAR" && err == nil {
 				err = d.exclude(ctx, e, alias(table))
 			}
+			// The position could be that of a virtual column, or of a column after it. In ORDER BY, it is the answer's.
+			if class(e) == "POSITIONAL_REFERENCE" && number(e["index"]) > len(d.in.Columns) && key != "modifiers" {
+				err = at(e, "a query that reads %s can't name this column by its position: write its name", d.virtual[0].GetName())
+			}
 			return !isOrderByAll(e)
 		})
 	}

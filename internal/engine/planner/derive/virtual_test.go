@@ -117,6 +117,14 @@ func TestVirtual(t *testing.T) {
 	w.exec("DROP TABLE z; DROP TABLE want; DROP TABLE got")
 }
 
+func TestVirtualColumnsTakeNoPosition(t *testing.T) {
+	in := Table{Columns: []*pb.Column{{Name: "a", Type: "BIGINT"}}, Virtual: []*pb.Column{{Name: "filename", Type: "VARCHAR"}}}
+	_, err := Derive(t.Context(), openWorld(t).db, "SELECT #2, filename FROM input, range(1)", in)
+	if err == nil || !strings.Contains(err.Error(), "write its name") {
+		t.Error(err)
+	}
+}
+
 // A query that DuckDB can answer without a virtual column has that answer.
 func TestVirtualColumnsHideNoName(t *testing.T) {
 	w := openWorld(t)

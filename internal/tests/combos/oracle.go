@@ -236,9 +236,13 @@ func (o *oracle) reads(job *Job) error {
 	if job.Data.Files[0].Folder != "" {
 		columns = columns[:len(columns)-2]
 	}
-	var list, types []string
+	var list, read, types []string
 	for _, c := range columns {
-		list = append(list, duckdb.QuoteName(c.name))
+		name := duckdb.QuoteName(c.name)
+		if list = append(list, name); d.Format == "json" && c.typ == "TIMESTAMP WITH TIME ZONE" {
+			name += " AT TIME ZONE 'UTC'" // DuckDB converts these times to UTC, and drops the zone
+		}
+		read = append(read, name)
 		types = append(types, duckdb.QuoteString(c.name)+": "+duckdb.QuoteString(c.typ))
 	}
 	paths := pathList(job.paths(o.dir))
@@ -254,7 +258,7 @@ func (o *oracle) reads(job *Job) error {
 		}
 		from = d.reader(paths, more)
 	}
-	a := fmt.Sprintf("SELECT %s FROM %s", strings.Join(list, ", "), from)
+	a := fmt.Sprintf("SELECT %s FROM %s", strings.Join(read, ", "), from)
 	b := fmt.Sprintf("SELECT %s FROM source", strings.Join(list, ", "))
 	rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT t::VARCHAR FROM ((%[1]s EXCEPT ALL %[2]s) UNION ALL (%[2]s EXCEPT ALL %[1]s)) t LIMIT 4", a, b))
 	if err != nil {

@@ -258,7 +258,7 @@ func TestFilesThatDiffer(t *testing.T) {
 	at.allowed = 2
 	rows, err := runQuery(t, at, "SELECT n, s FROM batch", csvInput(columns("n BIGINT", "s VARCHAR"), a, b, c))
 	wantRows(t, rows, err, "1|x", "2|z", "3|(null)")
-	if len(at.bad) != 2 || at.records != 3 {
+	if len(at.bad) != 2 || at.records != 5 { // the bad ones count
 		t.Errorf("%d records, bad ones: %v", at.records, at.bad)
 	}
 }

@@ -287,7 +287,7 @@ func TestFailuresSayWhatAndWhere(t *testing.T) {
 func TestCommandLinesThatAreWrong(t *testing.T) {
 	w := newWorld(t, books)
 	for _, args := range [][]string{
-		{"run"}, {"run", "--sql", "x"}, {"run", "--nope"}, {"nope"}, {"check"}, {"check", "nowhere.yaml"},
+		{"run"}, {"run", "--command", "cat"}, {"run", "--nope"}, {"nope"}, {"check"}, {"check", "nowhere.yaml"},
 		{"run", "--command", "cat", "--slots", "0", "books"}, {"run", "--sql", "x", "--log", "loud", "books"},
 		{"run", "--sql", "x", "--output-format", "xml", "books"}, {"run", "nowhere.yaml"},
 	} {

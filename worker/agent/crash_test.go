@@ -23,10 +23,10 @@ func TestStuckAttemptRestartsTheWorker(t *testing.T) {
 			a := &Agent{config: Config{Supervisor: child}, runner: &attempt.Runner{}}
 			ctx, cancel := context.WithTimeoutCause(t.Context(), timeout, attempt.ErrTimeout)
 			returned := a.restartIfStuck(ctx, &running{lease: &pb.Lease{Fence: &pb.Fence{Lease: 7}}})
-			time.Sleep(runs)
+			<-time.After(runs) // in virtual time
 			returned()
 			cancel()
-			time.Sleep(2 * stopWithin)
+			<-time.After(2 * stopWithin)
 			synctest.Wait()
 
 			attach := a.addCrash(&pb.Attach{})

@@ -28,6 +28,9 @@ func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
+	if err := db.Exec(t.Context(), "SET TimeZone = 'UTC'"); err != nil { // the reader gives a TIMETZ as a TIME in UTC
+		t.Fatal(err)
+	}
 	columns, err := db.Describe(t.Context(), "FROM test_all_types()")
 	if err != nil {
 		t.Fatal(err)

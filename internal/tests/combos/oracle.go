@@ -161,6 +161,12 @@ func (j *Job) except(column int, typ string) string {
 	if !json && kind == "wide" && typ == "DOUBLE" { // which would round
 		return "HUGEINT"
 	}
+	if json && kind == "tz" && typ == "TIMESTAMP" { // DuckDB drops the zone
+		return "TIMESTAMP WITH TIME ZONE"
+	}
+	if !json && kind == "t" && slices.ContainsFunc(j.Data.Files, valued) { // DuckDB misses some with the month first
+		return "TIMESTAMP"
+	}
 	if json && kind != "wide" { // DuckDB's type depends on the order of the signs
 		typ = strings.ReplaceAll(typ, "HUGEINT", "BIGINT")
 	}

@@ -232,6 +232,6 @@ func (o *oracle) takeParquet(p parts, want []column) error {
 
 // sameColumn allows for types that a format does not have.
 func sameColumn(got, want column) bool {
-	typ := strings.NewReplacer("JSON", "VARCHAR", "HUGEINT", "DECIMAL(38,0)").Replace(want.typ)
+	typ := strings.ReplaceAll(want.typ, "HUGEINT", "DECIMAL(38,0)")
 	return got.name == want.name && (got.typ == typ || want.typ == "HUGEINT" && got.typ == "DOUBLE")
 }

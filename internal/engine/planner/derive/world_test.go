@@ -73,6 +73,7 @@ func openWorld(t testing.TB) *world {
 	}
 	t.Cleanup(func() { _ = db.Close() })
 	w := &world{t: t, db: db}
+	w.exec("SET TimeZone = 'UTC'") // the zone of a job that names none
 	w.columns = append(w.columns, &pb.Column{Name: "id", Type: "INTEGER"})
 	for _, c := range worldColumns {
 		w.columns = append(w.columns, &pb.Column{Name: c.name, Type: c.kind})

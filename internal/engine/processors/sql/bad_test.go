@@ -86,8 +86,8 @@ func testBad(t *testing.T, cases []badCase, format pb.Format) {
 			}
 			wantRows(t, got, err, want...)
 			checkBad(t, a.bad, offsets, c.want)
-			if a.records != clean.records {
-				t.Errorf("%d records were counted, want %d", a.records, clean.records)
+			if all := clean.records + int64(len(offsets)); a.records != all {
+				t.Errorf("%d records were counted, want %d", a.records, all)
 			}
 			a = newAttempt(t)
 			in.Parts[0] = textPart("file", 0, text)
@@ -149,8 +149,8 @@ func TestBadLine(t *testing.T) {
 	rows, err := runQuery(t, a, "SELECT line FROM batch", linesInput(textPart("file", 1000, "a\nb\xff\nc")))
 	wantRows(t, rows, err, "a", "c")
 	checkBad(t, a.bad, []int64{2}, []string{"UTF-8"})
-	if a.records != 2 {
-		t.Errorf("%d records were counted, want 2", a.records)
+	if a.records != 3 {
+		t.Errorf("%d records were counted, want 3", a.records)
 	}
 }
 

@@ -43,7 +43,7 @@ func TestTheFailingRecordIsNamed(t *testing.T) {
 		for _, bad := range failure.Detail.GetBadRecords() {
 			got += fmt.Sprint(bad.GetFile(), " ", bad.GetOffset(), " ", bad.GetRecord())
 		}
-		if got != c.want || len(written) > 40_001 || a.records > 40_004 {
+		if got != c.want || len(written) > 40_001 || a.records > 40_005 {
 			t.Errorf("%s: it names %q, want %q; %d records were read, and %d written", name, got, c.want, a.records, len(written))
 		}
 	}

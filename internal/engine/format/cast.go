@@ -144,7 +144,7 @@ func intervals(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
 	return nil
 }
 
-var errInterval = errors.New("Parquet's intervals have no negative parts, no fractions of a millisecond, and at most 1193 hours")
+var errInterval = errors.New("intervals in Parquet have no negative parts, no fractions of a millisecond, and at most 1193 hours")
 
 // castToParquetIntervals fails for an interval that Parquet can't hold.
 func castToParquetIntervals(col arrow.Array, interval func(row int) arrow.MonthDayNanoInterval) (_ arrow.Array, err error) {

@@ -59,7 +59,8 @@ func readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 		return nil, q.Refuse(ref, "%v", derive.NoTable(ref.Name))
 	}
 	job := &pb.JobSpec{Source: r.source, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}
-	for _, f := range api.Check(job) {
+	if faults := api.Check(job); len(faults) > 0 {
+		f := faults[0]
 		if f.Path = fieldPrefix.Replace(f.Path); strings.HasPrefix(f.Path, "files[") {
 			f.Path = "the path"
 		}

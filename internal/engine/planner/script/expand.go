@@ -116,7 +116,8 @@ func (d *definitions) expandTable(t *tree, r *Ref) (edit, error) {
 	default:
 		return edit{span: span{r.tokens.from, r.tokens.to - 1}}, nil
 	}
-	for _, v := range d.macros[key{view, sqlname.Fold(r.Name)}] {
+	if views := d.macros[key{view, sqlname.Fold(r.Name)}]; len(views) > 0 {
+		v := views[0] // a view has no overloads
 		for _, p := range v.all {
 			if inner := v.refAt(p); inner != nil && !inner.Call && r.place.with.has(inner.Name) {
 				return edit{}, t.refuse(r.tokens.from, "the view %s reads %s, which a WITH query hides here: give that query another name", r.Name, inner.Name)

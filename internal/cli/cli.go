@@ -397,8 +397,8 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 	return usage("%s\nSee: %s --help", text, cmd.CommandPath())
 }
 
-// similarCommands returns the commands that the user may have meant by an unknown one: those that begin
-// with it, those that other tools call so, and those of which it is a misspelling.
+// similarCommands returns the commands that the user may have meant by an unknown one. The typed word
+// may be the start of a command's name, a misspelling of it, or another tool's name for the command.
 func similarCommands(root *cobra.Command, typed string) (names []string) {
 	for _, cmd := range root.Commands() {
 		isTypo := api.DidYouMean(typed, []string{cmd.Name()}, "") != ""

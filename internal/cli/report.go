@@ -57,7 +57,7 @@ func addOutcomeFlags(cmd *cobra.Command, o *reportOptions) {
 	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines")
 }
 
-// addReportFlags adds the flags of addOutcomeFlags, and those that write a job's details to files.
+// addReportFlags adds the flags of addOutcomeFlags, and the flags that write a job's details to files.
 func (a *app) addReportFlags(cmd *cobra.Command, o *reportOptions) {
 	addOutcomeFlags(cmd, o)
 	f := cmd.Flags()

@@ -125,7 +125,7 @@ type level struct {
 	Stacks   []struct {
 		Summary
 		Type string
-		// Values counts the values other than NULL, and Numbers those that are part of the mean.
+		// Values counts the values other than NULL, and Numbers counts the values in the mean.
 		Values, Numbers int64
 	}
 }

@@ -103,7 +103,7 @@ func charge(busy time.Duration) time.Duration {
 	return min(max(busy, checkEvery/patience), checkEvery)
 }
 
-// usage is what the process has used so far.
+// usage is the process's processor time and peak memory so far.
 type usage struct {
 	busy      time.Duration // processor time
 	peakBytes int64

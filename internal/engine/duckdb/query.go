@@ -100,7 +100,7 @@ func (d *DB) prepare(query string, keep bool) (*statement, error) {
 // Schema returns the schema of the answer.
 func (r *Result) Schema() *arrow.Schema { return r.schema }
 
-// Mark gives the answer's fields the marks of its columns' types, for those that Arrow lacks.
+// Mark records a column's type in its field's metadata, if Arrow has no such type.
 func (r *Result) Mark(columns []*pb.Column) { r.schema = format.Marked(r.schema, columns) }
 
 // Records streams the answer. It can be ranged over once.

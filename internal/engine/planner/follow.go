@@ -95,8 +95,8 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	return nil
 }
 
-// noteUnfollowed counts the existing files that a stream skips: those that any job does, and compressed
-// ones, which only a finite input can have.
+// noteUnfollowed counts the existing files that a stream skips. It skips the same files as any job, and
+// also compressed files, which only a finite input can have.
 func (p *planner) noteUnfollowed(ctx context.Context, of *pb.Source) {
 	files, _ := source.ListNames(ctx, of, p.source) // a pattern may match nothing yet
 	files = slices.DeleteFunc(files, func(f *pb.Fragment) bool {

@@ -74,7 +74,7 @@ type adding struct {
 	traits derive.Traits
 }
 
-// bounds is what the user's code learns about the bounds of batches.
+// bounds says how much the user's code can see of where batches begin and end.
 type bounds int
 
 const (

@@ -54,7 +54,7 @@ func (r *guessRules) having(order dateOrder) (types typeSet) {
 
 // tableOrder is the one order of day and month in a table.
 type tableOrder struct {
-	same, other typeSet // the formats that have the order, and those that have the opposite one
+	same, other typeSet // the formats with this order, and the formats with the opposite order
 	// shown means that the job's format or a column allows no other order.
 	shown bool
 }

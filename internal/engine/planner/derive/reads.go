@@ -56,7 +56,7 @@ func Droppable(ctx context.Context, q Querier, query string, in Table) ([]string
 	return unread, nil
 }
 
-// another names a column or field that stands for those that the sample didn't have. Its last byte keeps it apart
+// another is the name of a placeholder for any column or field that the sample lacks. Its last byte keeps it apart
 // from real names.
 const another = "another member\x01"
 

@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Traits is what the steps of a query need to know about it.
+// Traits are the properties of a query that decide how its steps run it.
 type Traits struct {
 	// ReadsClock means that the query may call a function such as now.
 	ReadsClock bool

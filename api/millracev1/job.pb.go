@@ -390,7 +390,7 @@ type JobSpec struct {
 	Batch *Batching `protobuf:"bytes,5,opt,name=batch,proto3" json:"batch,omitempty"`
 	// Wait this long after submission; in a stream, until each record is this old.
 	Delay *durationpb.Duration `protobuf:"bytes,6,opt,name=delay,proto3" json:"delay,omitempty"`
-	// Retries of a failed batch. Default: 3.
+	// Retries of a failed call or batch. Default: 3.
 	Retries *uint32 `protobuf:"varint,7,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
 	// Limits on time, memory and failures.
 	Limits *Limits `protobuf:"bytes,8,opt,name=limits,proto3" json:"limits,omitempty"`
@@ -407,7 +407,7 @@ type JobSpec struct {
 	Follow *Follow `protobuf:"bytes,13,opt,name=follow,proto3" json:"follow,omitempty"`
 	// Named tables, each a file, folder or pattern. Queries can also name files directly.
 	Tables map[string]string `protobuf:"bytes,14,rep,name=tables,proto3" json:"tables,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Run stragglers on idle workers too; the first result wins. Default: true.
+	// Run stragglers on idle workers too; the first result wins. Default: only for queries.
 	Speculate *bool `protobuf:"varint,15,opt,name=speculate,proto3,oneof" json:"speculate,omitempty"`
 	// Format options by table: a name from `tables`, or a path as a query has it. The fields are
 	// those of `source`, without its input.
@@ -1475,7 +1475,12 @@ type PythonOptions struct {
 	// The interpreter. Default: python3.
 	Interpreter string `protobuf:"bytes,2,opt,name=interpreter,proto3" json:"interpreter,omitempty"`
 	// Call the function once per batch, with a pyarrow.Table.
-	Batches       bool `protobuf:"varint,3,opt,name=batches,proto3" json:"batches,omitempty"`
+	Batches bool `protobuf:"varint,3,opt,name=batches,proto3" json:"batches,omitempty"`
+	// With `batches`: the records in each call. Default: by measured speed.
+	Size uint32 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
+	// Run the calls of a plain function in threads of one process. The calls of an `async def`
+	// function always share a process.
+	Threads       bool `protobuf:"varint,5,opt,name=threads,proto3" json:"threads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1527,6 +1532,20 @@ func (x *PythonOptions) GetInterpreter() string {
 func (x *PythonOptions) GetBatches() bool {
 	if x != nil {
 		return x.Batches
+	}
+	return false
+}
+
+func (x *PythonOptions) GetSize() uint32 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *PythonOptions) GetThreads() bool {
+	if x != nil {
+		return x.Threads
 	}
 	return false
 }
@@ -2083,11 +2102,12 @@ func (x *Batching) GetPartitions() uint32 {
 // A job's limits.
 type Limits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most batches that run at once. Default: no limit.
-	MaxConcurrency uint32 `protobuf:"varint,1,opt,name=max_concurrency,json=maxConcurrency,proto3" json:"max_concurrency,omitempty"`
+	// The most calls, runs or batches at once, in the whole job. Default: one per slot; 32 for a
+	// function whose calls share a process.
+	Concurrency uint32 `protobuf:"varint,1,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
 	// Fail the job this long after its submission.
 	Deadline *durationpb.Duration `protobuf:"bytes,2,opt,name=deadline,proto3" json:"deadline,omitempty"`
-	// Kill an attempt after this time.
+	// Stop a call, a run or a batch after this time. Default: no limit.
 	BatchTimeout *durationpb.Duration `protobuf:"bytes,3,opt,name=batch_timeout,json=batchTimeout,proto3" json:"batch_timeout,omitempty"`
 	// The job's memory on each worker. Default: the worker's limit.
 	MaxMemoryBytes int64 `protobuf:"varint,4,opt,name=max_memory_bytes,json=maxMemoryBytes,proto3" json:"max_memory_bytes,omitempty"`
@@ -2130,9 +2150,9 @@ func (*Limits) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{16}
 }
 
-func (x *Limits) GetMaxConcurrency() uint32 {
+func (x *Limits) GetConcurrency() uint32 {
 	if x != nil {
-		return x.MaxConcurrency
+		return x.Concurrency
 	}
 	return 0
 }
@@ -2307,11 +2327,13 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageR\x06stages\x12\x14\n" +
 	"\x05until\x18\x02 \x01(\tR\x05until\x12\x1d\n" +
 	"\n" +
-	"max_rounds\x18\x03 \x01(\rR\tmaxRounds\"c\n" +
+	"max_rounds\x18\x03 \x01(\rR\tmaxRounds\"\x91\x01\n" +
 	"\rPythonOptions\x12\x16\n" +
 	"\x06module\x18\x01 \x01(\tR\x06module\x12 \n" +
 	"\vinterpreter\x18\x02 \x01(\tR\vinterpreter\x12\x18\n" +
-	"\abatches\x18\x03 \x01(\bR\abatches\"\xb5\x02\n" +
+	"\abatches\x18\x03 \x01(\bR\abatches\x12\x12\n" +
+	"\x04size\x18\x04 \x01(\rR\x04size\x12\x18\n" +
+	"\athreads\x18\x05 \x01(\bR\athreads\"\xb5\x02\n" +
 	"\x0eCommandOptions\x126\n" +
 	"\finput_format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\vinputFormat\x128\n" +
 	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\foutputFormat\x12\x17\n" +
@@ -2355,9 +2377,9 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05files\x18\x04 \x01(\rR\x05files\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x05 \x01(\rR\n" +
-	"partitions\"\x8e\x02\n" +
-	"\x06Limits\x12'\n" +
-	"\x0fmax_concurrency\x18\x01 \x01(\rR\x0emaxConcurrency\x125\n" +
+	"partitions\"\x87\x02\n" +
+	"\x06Limits\x12 \n" +
+	"\vconcurrency\x18\x01 \x01(\rR\vconcurrency\x125\n" +
 	"\bdeadline\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bdeadline\x12>\n" +
 	"\rbatch_timeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\fbatchTimeout\x12(\n" +
 	"\x10max_memory_bytes\x18\x04 \x01(\x03R\x0emaxMemoryBytes\x12\x17\n" +

@@ -155,6 +155,8 @@ const (
 	StageInput_STAGE_INPUT_COLLECT StageInput = 2
 	// Outputs of earlier stages, divided into StagePlan.partitions.
 	StageInput_STAGE_INPUT_PARTITIONS StageInput = 3
+	// Outputs of earlier stages, in source order. Each record of the first Read is a position.
+	StageInput_STAGE_INPUT_RECORDS StageInput = 4
 )
 
 // Enum value maps for StageInput.
@@ -164,12 +166,14 @@ var (
 		1: "STAGE_INPUT_SOURCE",
 		2: "STAGE_INPUT_COLLECT",
 		3: "STAGE_INPUT_PARTITIONS",
+		4: "STAGE_INPUT_RECORDS",
 	}
 	StageInput_value = map[string]int32{
 		"STAGE_INPUT_UNSPECIFIED": 0,
 		"STAGE_INPUT_SOURCE":      1,
 		"STAGE_INPUT_COLLECT":     2,
 		"STAGE_INPUT_PARTITIONS":  3,
+		"STAGE_INPUT_RECORDS":     4,
 	}
 )
 
@@ -966,7 +970,9 @@ type Fragment struct {
 	// `filename`.
 	Name string `protobuf:"bytes,10,opt,name=name,proto3" json:"name,omitempty"`
 	// The file's index in Plan.headers, from 1; 0 if the file has the plan's columns.
-	Header        uint32 `protobuf:"varint,11,opt,name=header,proto3" json:"header,omitempty"`
+	Header uint32 `protobuf:"varint,11,opt,name=header,proto3" json:"header,omitempty"`
+	// The positions of this text file are record numbers, although its unit is bytes.
+	Numbered      bool `protobuf:"varint,12,opt,name=numbered,proto3" json:"numbered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1076,6 +1082,13 @@ func (x *Fragment) GetHeader() uint32 {
 		return x.Header
 	}
 	return 0
+}
+
+func (x *Fragment) GetNumbered() bool {
+	if x != nil {
+		return x.Numbered
+	}
+	return false
 }
 
 // Upload is a file that goes from the job's client to the coordinator's store.
@@ -1223,7 +1236,7 @@ type StagePlan struct {
 	// The input's format, if the input is bytes.
 	InputFormat Format `protobuf:"varint,9,opt,name=input_format,json=inputFormat,proto3,enum=millrace.v1.Format" json:"input_format,omitempty"`
 	// Stop reading fragments when the first outputs, in source order, have this many records in
-	// total. Only a stage that reads fragments may have it.
+	// total. Only a stage that reads fragments or records may have it.
 	PrefixLimit *int64 `protobuf:"varint,10,opt,name=prefix_limit,json=prefixLimit,proto3,oneof" json:"prefix_limit,omitempty"`
 	// The stage is part of the commit: it only moves staged files into the sink's folder.
 	Commits bool `protobuf:"varint,11,opt,name=commits,proto3" json:"commits,omitempty"`
@@ -1238,7 +1251,9 @@ type StagePlan struct {
 	// The stage is one batch without an output. If its outcome has a plan, the stages of that plan
 	// replace all later stages. Its JobContext.plan has all stages so far. The new stages can read
 	// only outputs that this stage or the replaced stages read; the others may be deleted.
-	Replans       bool `protobuf:"varint,15,opt,name=replans,proto3" json:"replans,omitempty"`
+	Replans bool `protobuf:"varint,15,opt,name=replans,proto3" json:"replans,omitempty"`
+	// Set if a step calls the user's code record by record, or in groups of records.
+	Calls         *Calls `protobuf:"bytes,16,opt,name=calls,proto3" json:"calls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1378,6 +1393,115 @@ func (x *StagePlan) GetReplans() bool {
 	return false
 }
 
+func (x *StagePlan) GetCalls() *Calls {
+	if x != nil {
+		return x.Calls
+	}
+	return nil
+}
+
+// Calls describes a stage whose records may be slow, and costly to repeat. Its batches start with
+// one call, and grow by measured time. A batch makes one call at a time.
+type Calls struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The index of the first step that makes calls.
+	Step uint32 `protobuf:"varint,1,opt,name=step,proto3" json:"step,omitempty"`
+	// That step's records are those of the stage's input, so a batch can end before any of them: see
+	// Outcome.stop.
+	MayStop bool `protobuf:"varint,2,opt,name=may_stop,json=mayStop,proto3" json:"may_stop,omitempty"`
+	// The positions of one call, on average; at least 1.
+	Positions int64 `protobuf:"varint,3,opt,name=positions,proto3" json:"positions,omitempty"`
+	// How often a failed call is repeated in its batch.
+	Retries uint32 `protobuf:"varint,4,opt,name=retries,proto3" json:"retries,omitempty"`
+	// A call that fails after its retries makes its record bad, even if all other calls fail too.
+	Final bool `protobuf:"varint,5,opt,name=final,proto3" json:"final,omitempty"`
+	// A worker's batches of this stage share one process and one slot.
+	Shared bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
+	// The steps apply the job's timeout to each call, so it doesn't limit a batch.
+	Timed         bool `protobuf:"varint,7,opt,name=timed,proto3" json:"timed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Calls) Reset() {
+	*x = Calls{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Calls) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Calls) ProtoMessage() {}
+
+func (x *Calls) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Calls.ProtoReflect.Descriptor instead.
+func (*Calls) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Calls) GetStep() uint32 {
+	if x != nil {
+		return x.Step
+	}
+	return 0
+}
+
+func (x *Calls) GetMayStop() bool {
+	if x != nil {
+		return x.MayStop
+	}
+	return false
+}
+
+func (x *Calls) GetPositions() int64 {
+	if x != nil {
+		return x.Positions
+	}
+	return 0
+}
+
+func (x *Calls) GetRetries() uint32 {
+	if x != nil {
+		return x.Retries
+	}
+	return 0
+}
+
+func (x *Calls) GetFinal() bool {
+	if x != nil {
+		return x.Final
+	}
+	return false
+}
+
+func (x *Calls) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
+func (x *Calls) GetTimed() bool {
+	if x != nil {
+		return x.Timed
+	}
+	return false
+}
+
 // Scan is the fragments of one table, which a stage splits into batches.
 type Scan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1393,7 +1517,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_v1_plan_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1405,7 +1529,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_v1_plan_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1418,7 +1542,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -1459,7 +1583,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_v1_plan_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1471,7 +1595,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_v1_plan_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1484,7 +1608,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Read) GetStages() []uint32 {
@@ -1541,7 +1665,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1677,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1690,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -1646,7 +1770,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1782,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1795,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -1905,7 +2029,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1917,7 +2041,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1930,7 +2054,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -1999,7 +2123,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2011,7 +2135,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2024,7 +2148,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -2109,7 +2233,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2121,7 +2245,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2134,7 +2258,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -2222,7 +2346,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2234,7 +2358,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2247,7 +2371,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Window) GetStart() string {
@@ -2283,7 +2407,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2295,7 +2419,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2308,7 +2432,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -2336,7 +2460,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2348,7 +2472,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2361,7 +2485,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -2405,7 +2529,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2417,7 +2541,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2430,7 +2554,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -2480,7 +2604,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2492,7 +2616,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2505,7 +2629,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -2606,7 +2730,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2618,7 +2742,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2631,7 +2755,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Table) GetName() string {
@@ -2689,7 +2813,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2701,7 +2825,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2714,7 +2838,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -2744,7 +2868,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2756,7 +2880,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2769,7 +2893,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -2804,7 +2928,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2816,7 +2940,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2829,7 +2953,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -2869,7 +2993,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2881,7 +3005,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2894,7 +3018,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
@@ -2913,7 +3037,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2925,7 +3049,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2938,7 +3062,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -2974,7 +3098,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2986,7 +3110,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2999,7 +3123,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -3026,7 +3150,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3038,7 +3162,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3051,7 +3175,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -3132,7 +3256,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\bversions\x18\x14 \x01(\tR\bversions\x12#\n" +
 	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessedB\t\n" +
 	"\a_memberB\x0e\n" +
-	"\f_time_format\"\xd8\x02\n" +
+	"\f_time_format\"\xf4\x02\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -3146,7 +3270,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\arecords\x18\t \x01(\x03R\arecords\x12\x12\n" +
 	"\x04name\x18\n" +
 	" \x01(\tR\x04name\x12\x16\n" +
-	"\x06header\x18\v \x01(\rR\x06header\"\xff\x01\n" +
+	"\x06header\x18\v \x01(\rR\x06header\x12\x1a\n" +
+	"\bnumbered\x18\f \x01(\bR\bnumbered\"\xff\x01\n" +
 	"\x06Upload\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -3158,7 +3283,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06sha256\x18\a \x01(\fR\x06sha256\x12\x14\n" +
 	"\x05table\x18\b \x01(\bR\x05table\x12\x1d\n" +
 	"\n" +
-	"table_name\x18\t \x01(\tR\ttableName\"\xc2\x04\n" +
+	"table_name\x18\t \x01(\tR\ttableName\"\xec\x04\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x05steps\x18\x02 \x03(\v2\x11.millrace.v1.StepR\x05steps\x12-\n" +
@@ -3177,8 +3302,17 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x0e \x01(\rR\n" +
 	"partitions\x12\x18\n" +
-	"\areplans\x18\x0f \x01(\bR\areplansB\x0f\n" +
-	"\r_prefix_limit\"\\\n" +
+	"\areplans\x18\x0f \x01(\bR\areplans\x12(\n" +
+	"\x05calls\x18\x10 \x01(\v2\x12.millrace.v1.CallsR\x05callsB\x0f\n" +
+	"\r_prefix_limit\"\xb2\x01\n" +
+	"\x05Calls\x12\x12\n" +
+	"\x04step\x18\x01 \x01(\rR\x04step\x12\x19\n" +
+	"\bmay_stop\x18\x02 \x01(\bR\amayStop\x12\x1c\n" +
+	"\tpositions\x18\x03 \x01(\x03R\tpositions\x12\x18\n" +
+	"\aretries\x18\x04 \x01(\rR\aretries\x12\x14\n" +
+	"\x05final\x18\x05 \x01(\bR\x05final\x12\x16\n" +
+	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x14\n" +
+	"\x05timed\x18\a \x01(\bR\x05timed\"\\\n" +
 	"\x04Scan\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12(\n" +
@@ -3325,13 +3459,14 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\rREAD_MODE_ALL\x10\x01\x12\x15\n" +
 	"\x11READ_MODE_FORWARD\x10\x02\x12\x12\n" +
 	"\x0eREAD_MODE_HASH\x10\x03\x12\x13\n" +
-	"\x0fREAD_MODE_RANGE\x10\x04*v\n" +
+	"\x0fREAD_MODE_RANGE\x10\x04*\x8f\x01\n" +
 	"\n" +
 	"StageInput\x12\x1b\n" +
 	"\x17STAGE_INPUT_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12STAGE_INPUT_SOURCE\x10\x01\x12\x17\n" +
 	"\x13STAGE_INPUT_COLLECT\x10\x02\x12\x1a\n" +
-	"\x16STAGE_INPUT_PARTITIONS\x10\x03*\x9d\x01\n" +
+	"\x16STAGE_INPUT_PARTITIONS\x10\x03\x12\x17\n" +
+	"\x13STAGE_INPUT_RECORDS\x10\x04*\x9d\x01\n" +
 	"\n" +
 	"OutputKind\x12\x1b\n" +
 	"\x17OUTPUT_KIND_UNSPECIFIED\x10\x00\x12\x15\n" +
@@ -3370,7 +3505,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
 	(ReadMode)(0),          // 1: millrace.v1.ReadMode
@@ -3386,102 +3521,104 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(*Fragment)(nil),       // 11: millrace.v1.Fragment
 	(*Upload)(nil),         // 12: millrace.v1.Upload
 	(*StagePlan)(nil),      // 13: millrace.v1.StagePlan
-	(*Scan)(nil),           // 14: millrace.v1.Scan
-	(*Read)(nil),           // 15: millrace.v1.Read
-	(*Cut)(nil),            // 16: millrace.v1.Cut
-	(*Step)(nil),           // 17: millrace.v1.Step
-	(*ReplanStep)(nil),     // 18: millrace.v1.ReplanStep
-	(*RepeatStep)(nil),     // 19: millrace.v1.RepeatStep
-	(*StreamStep)(nil),     // 20: millrace.v1.StreamStep
-	(*Window)(nil),         // 21: millrace.v1.Window
-	(*CommitStep)(nil),     // 22: millrace.v1.CommitStep
-	(*OutputFile)(nil),     // 23: millrace.v1.OutputFile
-	(*CommitList)(nil),     // 24: millrace.v1.CommitList
-	(*SqlStep)(nil),        // 25: millrace.v1.SqlStep
-	(*Table)(nil),          // 26: millrace.v1.Table
-	(*CommandStep)(nil),    // 27: millrace.v1.CommandStep
-	(*FunctionStep)(nil),   // 28: millrace.v1.FunctionStep
-	(*PythonStep)(nil),     // 29: millrace.v1.PythonStep
-	(*UniteStep)(nil),      // 30: millrace.v1.UniteStep
-	(*ReadStep)(nil),       // 31: millrace.v1.ReadStep
-	(*PairStep)(nil),       // 32: millrace.v1.PairStep
-	(*EncodeStep)(nil),     // 33: millrace.v1.EncodeStep
-	nil,                    // 34: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 35: millrace.v1.Format
-	(*Csv)(nil),            // 36: millrace.v1.Csv
-	(Compression)(0),       // 37: millrace.v1.Compression
-	(*Source)(nil),         // 38: millrace.v1.Source
-	(*CommandOptions)(nil), // 39: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 40: millrace.v1.PythonOptions
-	(*ParquetOptions)(nil), // 41: millrace.v1.ParquetOptions
+	(*Calls)(nil),          // 14: millrace.v1.Calls
+	(*Scan)(nil),           // 15: millrace.v1.Scan
+	(*Read)(nil),           // 16: millrace.v1.Read
+	(*Cut)(nil),            // 17: millrace.v1.Cut
+	(*Step)(nil),           // 18: millrace.v1.Step
+	(*ReplanStep)(nil),     // 19: millrace.v1.ReplanStep
+	(*RepeatStep)(nil),     // 20: millrace.v1.RepeatStep
+	(*StreamStep)(nil),     // 21: millrace.v1.StreamStep
+	(*Window)(nil),         // 22: millrace.v1.Window
+	(*CommitStep)(nil),     // 23: millrace.v1.CommitStep
+	(*OutputFile)(nil),     // 24: millrace.v1.OutputFile
+	(*CommitList)(nil),     // 25: millrace.v1.CommitList
+	(*SqlStep)(nil),        // 26: millrace.v1.SqlStep
+	(*Table)(nil),          // 27: millrace.v1.Table
+	(*CommandStep)(nil),    // 28: millrace.v1.CommandStep
+	(*FunctionStep)(nil),   // 29: millrace.v1.FunctionStep
+	(*PythonStep)(nil),     // 30: millrace.v1.PythonStep
+	(*UniteStep)(nil),      // 31: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 32: millrace.v1.ReadStep
+	(*PairStep)(nil),       // 33: millrace.v1.PairStep
+	(*EncodeStep)(nil),     // 34: millrace.v1.EncodeStep
+	nil,                    // 35: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 36: millrace.v1.Format
+	(*Csv)(nil),            // 37: millrace.v1.Csv
+	(Compression)(0),       // 38: millrace.v1.Compression
+	(*Source)(nil),         // 39: millrace.v1.Source
+	(*CommandOptions)(nil), // 40: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 41: millrace.v1.PythonOptions
+	(*ParquetOptions)(nil), // 42: millrace.v1.ParquetOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
 	13, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	35, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	36, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	36, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	37, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
 	10, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
 	10, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	35, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	36, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
 	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
 	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
-	26, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
-	14, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
+	27, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
+	15, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
 	13, // 11: millrace.v1.Plan.original:type_name -> millrace.v1.StagePlan
 	0,  // 12: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
 	0,  // 13: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	37, // 14: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	17, // 15: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
+	38, // 14: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	18, // 15: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
 	2,  // 16: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
-	16, // 17: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
-	17, // 18: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
+	17, // 17: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
+	18, // 18: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
 	3,  // 19: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	35, // 20: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	15, // 21: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
-	14, // 22: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
-	26, // 23: millrace.v1.Scan.table:type_name -> millrace.v1.Table
-	1,  // 24: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
-	4,  // 25: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	25, // 26: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	27, // 27: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	28, // 28: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	33, // 29: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	29, // 30: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	22, // 31: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	20, // 32: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	30, // 33: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	31, // 34: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	32, // 35: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
-	18, // 36: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
-	19, // 37: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
-	26, // 38: millrace.v1.Step.tables:type_name -> millrace.v1.Table
-	17, // 39: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	17, // 40: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	17, // 41: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	17, // 42: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 43: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	21, // 44: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	34, // 45: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 46: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	23, // 47: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 48: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 49: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	26, // 50: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	38, // 51: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	7,  // 52: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	10, // 53: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	39, // 54: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 55: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	40, // 56: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 57: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 58: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	35, // 59: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	41, // 60: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	61, // [61:61] is the sub-list for method output_type
-	61, // [61:61] is the sub-list for method input_type
-	61, // [61:61] is the sub-list for extension type_name
-	61, // [61:61] is the sub-list for extension extendee
-	0,  // [0:61] is the sub-list for field type_name
+	36, // 20: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	16, // 21: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
+	15, // 22: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
+	14, // 23: millrace.v1.StagePlan.calls:type_name -> millrace.v1.Calls
+	27, // 24: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	1,  // 25: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
+	4,  // 26: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
+	26, // 27: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	28, // 28: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	29, // 29: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	34, // 30: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	30, // 31: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	23, // 32: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	21, // 33: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	31, // 34: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	32, // 35: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	33, // 36: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	19, // 37: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
+	20, // 38: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
+	27, // 39: millrace.v1.Step.tables:type_name -> millrace.v1.Table
+	18, // 40: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	18, // 41: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	18, // 42: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	18, // 43: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 44: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	22, // 45: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	35, // 46: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 47: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	24, // 48: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 49: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 50: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	27, // 51: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	39, // 52: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	7,  // 53: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	10, // 54: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	40, // 55: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 56: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	41, // 57: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 58: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 59: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	36, // 60: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	42, // 61: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	62, // [62:62] is the sub-list for method output_type
+	62, // [62:62] is the sub-list for method input_type
+	62, // [62:62] is the sub-list for extension type_name
+	62, // [62:62] is the sub-list for extension extendee
+	0,  // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -3492,7 +3629,7 @@ func file_millrace_v1_plan_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
 	file_millrace_v1_plan_proto_msgTypes[6].OneofWrappers = []any{}
-	file_millrace_v1_plan_proto_msgTypes[10].OneofWrappers = []any{
+	file_millrace_v1_plan_proto_msgTypes[11].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -3506,14 +3643,14 @@ func file_millrace_v1_plan_proto_init() {
 		(*Step_Replan)(nil),
 		(*Step_Repeat)(nil),
 	}
-	file_millrace_v1_plan_proto_msgTypes[13].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[14].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -732,7 +732,9 @@ type HeldLease struct {
 	// The number of slots that the lease uses.
 	Slots uint32 `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The lease's processor has started.
-	Started       bool `protobuf:"varint,5,opt,name=started,proto3" json:"started,omitempty"`
+	Started bool `protobuf:"varint,5,opt,name=started,proto3" json:"started,omitempty"`
+	// As in Lease.
+	Guest         bool `protobuf:"varint,6,opt,name=guest,proto3" json:"guest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -798,6 +800,13 @@ func (x *HeldLease) GetSlots() uint32 {
 func (x *HeldLease) GetStarted() bool {
 	if x != nil {
 		return x.Started
+	}
+	return false
+}
+
+func (x *HeldLease) GetGuest() bool {
+	if x != nil {
+		return x.Guest
 	}
 	return false
 }
@@ -923,7 +932,9 @@ type Progress struct {
 	// Bytes read so far.
 	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The processor's latest status line; at most 400 bytes.
-	Status        string `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
+	Status string `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
+	// The record of a call that has taken over a second so far; at most 400 bytes.
+	SlowRecord    string `protobuf:"bytes,5,opt,name=slow_record,json=slowRecord,proto3" json:"slow_record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -986,6 +997,13 @@ func (x *Progress) GetStatus() string {
 	return ""
 }
 
+func (x *Progress) GetSlowRecord() string {
+	if x != nil {
+		return x.SlowRecord
+	}
+	return ""
+}
+
 // Outcome is the report of one attempt. The coordinator accepts it if its range is still needed,
 // even if an earlier leader granted the lease.
 type Outcome struct {
@@ -1017,7 +1035,13 @@ type Outcome struct {
 	Last bool `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`
 	// The attempt failed, probably because a disk is full. For operators only: the
 	// class decides what happens to the batch.
-	DiskFull      bool `protobuf:"varint,15,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
+	DiskFull bool `protobuf:"varint,15,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
+	// Set if a successful batch of calls ended early.
+	Stop *Stop `protobuf:"bytes,16,opt,name=stop,proto3" json:"stop,omitempty"`
+	// In a batch of calls: the part of `elapsed` before the first record was read.
+	Seeking *durationpb.Duration `protobuf:"bytes,17,opt,name=seeking,proto3" json:"seeking,omitempty"`
+	// In a batch of calls: the part of `elapsed` in which a process started and loaded its code.
+	Loading       *durationpb.Duration `protobuf:"bytes,18,opt,name=loading,proto3" json:"loading,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1143,6 +1167,101 @@ func (x *Outcome) GetDiskFull() bool {
 	return false
 }
 
+func (x *Outcome) GetStop() *Stop {
+	if x != nil {
+		return x.Stop
+	}
+	return nil
+}
+
+func (x *Outcome) GetSeeking() *durationpb.Duration {
+	if x != nil {
+		return x.Seeking
+	}
+	return nil
+}
+
+func (x *Outcome) GetLoading() *durationpb.Duration {
+	if x != nil {
+		return x.Loading
+	}
+	return nil
+}
+
+// Stop says where a batch of calls ended, because its time was over or a call failed. The output
+// and the counters cover only the positions before `at`. Later positions are leased again.
+type Stop struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first position that is not done.
+	At int64 `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
+	// Set if the record at `at` failed in all its calls.
+	Failure *Failure `protobuf:"bytes,2,opt,name=failure,proto3" json:"failure,omitempty"`
+	// With `failure`: the position after that record.
+	FailedTo int64 `protobuf:"varint,3,opt,name=failed_to,json=failedTo,proto3" json:"failed_to,omitempty"`
+	// With `failure`: the time since the record's first failed call.
+	Failing       *durationpb.Duration `protobuf:"bytes,4,opt,name=failing,proto3" json:"failing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Stop) Reset() {
+	*x = Stop{}
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Stop) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Stop) ProtoMessage() {}
+
+func (x *Stop) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Stop.ProtoReflect.Descriptor instead.
+func (*Stop) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Stop) GetAt() int64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *Stop) GetFailure() *Failure {
+	if x != nil {
+		return x.Failure
+	}
+	return nil
+}
+
+func (x *Stop) GetFailedTo() int64 {
+	if x != nil {
+		return x.FailedTo
+	}
+	return 0
+}
+
+func (x *Stop) GetFailing() *durationpb.Duration {
+	if x != nil {
+		return x.Failing
+	}
+	return nil
+}
+
 // Failure describes an error.
 type Failure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1168,7 +1287,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1180,7 +1299,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1193,7 +1312,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Failure) GetMessage() string {
@@ -1269,7 +1388,7 @@ type Widening struct {
 
 func (x *Widening) Reset() {
 	*x = Widening{}
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1281,7 +1400,7 @@ func (x *Widening) String() string {
 func (*Widening) ProtoMessage() {}
 
 func (x *Widening) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1294,7 +1413,7 @@ func (x *Widening) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Widening.ProtoReflect.Descriptor instead.
 func (*Widening) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Widening) GetColumn() string {
@@ -1363,7 +1482,7 @@ type BadRecord struct {
 
 func (x *BadRecord) Reset() {
 	*x = BadRecord{}
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1375,7 +1494,7 @@ func (x *BadRecord) String() string {
 func (*BadRecord) ProtoMessage() {}
 
 func (x *BadRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1388,7 +1507,7 @@ func (x *BadRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadRecord.ProtoReflect.Descriptor instead.
 func (*BadRecord) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *BadRecord) GetFile() string {
@@ -1451,7 +1570,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1582,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1595,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeadLetter) GetFile() string {
@@ -1592,14 +1711,16 @@ type Counters struct {
 	// Records skipped as bad.
 	RecordsSkipped int64 `protobuf:"varint,5,opt,name=records_skipped,json=recordsSkipped,proto3" json:"records_skipped,omitempty"`
 	// The processor's own counters; at most 100, names of at most 100 bytes.
-	Custom        map[string]int64 `protobuf:"bytes,6,rep,name=custom,proto3" json:"custom,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Custom map[string]int64 `protobuf:"bytes,6,rep,name=custom,proto3" json:"custom,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// Records that a program or function got more than once. All records of a lost batch count.
+	RecordsRepeated int64 `protobuf:"varint,7,opt,name=records_repeated,json=recordsRepeated,proto3" json:"records_repeated,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1611,7 +1732,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1624,7 +1745,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Counters) GetRecordsIn() int64 {
@@ -1669,6 +1790,13 @@ func (x *Counters) GetCustom() map[string]int64 {
 	return nil
 }
 
+func (x *Counters) GetRecordsRepeated() int64 {
+	if x != nil {
+		return x.RecordsRepeated
+	}
+	return 0
+}
+
 // Output is the output of one batch, or of several batches concatenated in source order.
 //
 // A batch's output is a sequence of frames; an empty frame ends it. Frames have checksums and may be
@@ -1696,7 +1824,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1836,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1849,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Output) GetKind() OutputKind {
@@ -1806,7 +1934,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1818,7 +1946,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1831,7 +1959,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -1943,7 +2071,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1955,7 +2083,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1968,7 +2096,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -2092,7 +2220,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2104,7 +2232,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2117,7 +2245,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2241,7 +2369,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2253,7 +2381,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2266,7 +2394,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2334,14 +2462,22 @@ type Lease struct {
 	// grant in this session.
 	SameInputs bool `protobuf:"varint,18,opt,name=same_inputs,json=sameInputs,proto3" json:"same_inputs,omitempty"`
 	// `inputs` and `tables` of a large lease, as a Lease.
-	Overflow      *Overflow `protobuf:"bytes,19,opt,name=overflow,proto3" json:"overflow,omitempty"`
+	Overflow *Overflow `protobuf:"bytes,19,opt,name=overflow,proto3" json:"overflow,omitempty"`
+	// A batch of calls starts no call after this time, counted from its first. No limit when absent.
+	CallFor *durationpb.Duration `protobuf:"bytes,20,opt,name=call_for,json=callFor,proto3" json:"call_for,omitempty"`
+	// For STAGE_INPUT_RECORDS: the position of the first record of `inputs`.
+	InputsFrom int64 `protobuf:"varint,21,opt,name=inputs_from,json=inputsFrom,proto3" json:"inputs_from,omitempty"`
+	// The lease takes no slot and no credit, and starts at once: see Calls.shared.
+	Guest bool `protobuf:"varint,22,opt,name=guest,proto3" json:"guest,omitempty"`
+	// The batch is one record whose calls have used up their retries. It gets one more call.
+	LastCall      bool `protobuf:"varint,23,opt,name=last_call,json=lastCall,proto3" json:"last_call,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2353,7 +2489,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2366,7 +2502,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2502,6 +2638,34 @@ func (x *Lease) GetOverflow() *Overflow {
 	return nil
 }
 
+func (x *Lease) GetCallFor() *durationpb.Duration {
+	if x != nil {
+		return x.CallFor
+	}
+	return nil
+}
+
+func (x *Lease) GetInputsFrom() int64 {
+	if x != nil {
+		return x.InputsFrom
+	}
+	return 0
+}
+
+func (x *Lease) GetGuest() bool {
+	if x != nil {
+		return x.Guest
+	}
+	return false
+}
+
+func (x *Lease) GetLastCall() bool {
+	if x != nil {
+		return x.LastCall
+	}
+	return false
+}
+
 // Outputs is a list of outputs, in source order.
 type Outputs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2513,7 +2677,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2525,7 +2689,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2538,7 +2702,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2565,7 +2729,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2577,7 +2741,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2590,7 +2754,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2635,7 +2799,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2647,7 +2811,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2660,7 +2824,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2692,7 +2856,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_v1_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2704,7 +2868,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_v1_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2717,7 +2881,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2798,24 +2962,27 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x04 \x01(\x03R\x02to\"\xbb\x01\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"\xd1\x01\n" +
 	"\tHeldLease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x03 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05slots\x18\x04 \x01(\rR\x05slots\x12\x18\n" +
-	"\astarted\x18\x05 \x01(\bR\astarted\"Q\n" +
+	"\astarted\x18\x05 \x01(\bR\astarted\x12\x14\n" +
+	"\x05guest\x18\x06 \x01(\bR\x05guest\"Q\n" +
 	"\x06Credit\x12\x16\n" +
 	"\x06leases\x18\x01 \x01(\rR\x06leases\x12/\n" +
 	"\x05ahead\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05ahead\"Z\n" +
 	"\tHeartbeat\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x121\n" +
-	"\bprogress\x18\x02 \x03(\v2\x15.millrace.v1.ProgressR\bprogress\"|\n" +
+	"\bprogress\x18\x02 \x03(\v2\x15.millrace.v1.ProgressR\bprogress\"\x9d\x01\n" +
 	"\bProgress\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x16\n" +
-	"\x06status\x18\x04 \x01(\tR\x06status\"\x9a\x04\n" +
+	"\x06status\x18\x04 \x01(\tR\x06status\x12\x1f\n" +
+	"\vslow_record\x18\x05 \x01(\tR\n" +
+	"slowRecord\"\xab\x05\n" +
 	"\aOutcome\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2830,7 +2997,15 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	" \x03(\x03R\x04cuts\x12-\n" +
 	"\aletters\x18\v \x01(\v2\x13.millrace.v1.OutputR\aletters\x12\x12\n" +
 	"\x04last\x18\f \x01(\bR\x04last\x12\x1b\n" +
-	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\"\x85\x02\n" +
+	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\x12%\n" +
+	"\x04stop\x18\x10 \x01(\v2\x11.millrace.v1.StopR\x04stop\x123\n" +
+	"\aseeking\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\aseeking\x123\n" +
+	"\aloading\x18\x12 \x01(\v2\x19.google.protobuf.DurationR\aloading\"\x98\x01\n" +
+	"\x04Stop\x12\x0e\n" +
+	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
+	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
+	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\x123\n" +
+	"\afailing\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\afailing\"\x85\x02\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -2868,7 +3043,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05range\x18\a \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05batch\x18\b \x01(\rR\x05batch\x12\x18\n" +
 	"\aattempt\x18\t \x01(\rR\aattemptB\t\n" +
-	"\acontent\"\xa1\x02\n" +
+	"\acontent\"\xcc\x02\n" +
 	"\bCounters\x12\x1d\n" +
 	"\n" +
 	"records_in\x18\x01 \x01(\x03R\trecordsIn\x12\x19\n" +
@@ -2877,7 +3052,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"recordsOut\x12\x1b\n" +
 	"\tbytes_out\x18\x04 \x01(\x03R\bbytesOut\x12'\n" +
 	"\x0frecords_skipped\x18\x05 \x01(\x03R\x0erecordsSkipped\x129\n" +
-	"\x06custom\x18\x06 \x03(\v2!.millrace.v1.Counters.CustomEntryR\x06custom\x1a9\n" +
+	"\x06custom\x18\x06 \x03(\v2!.millrace.v1.Counters.CustomEntryR\x06custom\x12)\n" +
+	"\x10records_repeated\x18\a \x01(\x03R\x0frecordsRepeated\x1a9\n" +
 	"\vCustomEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xca\x01\n" +
@@ -2937,7 +3113,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xc3\x05\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xcd\x06\n" +
 	"\x05Lease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2961,7 +3137,12 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"fleetSlots\x12\x1f\n" +
 	"\vsame_inputs\x18\x12 \x01(\bR\n" +
 	"sameInputs\x121\n" +
-	"\boverflow\x18\x13 \x01(\v2\x15.millrace.v1.OverflowR\boverflow\"8\n" +
+	"\boverflow\x18\x13 \x01(\v2\x15.millrace.v1.OverflowR\boverflow\x124\n" +
+	"\bcall_for\x18\x14 \x01(\v2\x19.google.protobuf.DurationR\acallFor\x12\x1f\n" +
+	"\vinputs_from\x18\x15 \x01(\x03R\n" +
+	"inputsFrom\x12\x14\n" +
+	"\x05guest\x18\x16 \x01(\bR\x05guest\x12\x1b\n" +
+	"\tlast_call\x18\x17 \x01(\bR\blastCall\"8\n" +
 	"\aOutputs\x12-\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"v\n" +
 	"\x05Split\x12\x1a\n" +
@@ -3019,7 +3200,7 @@ func file_millrace_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_millrace_v1_session_proto_goTypes = []any{
 	(OutcomeClass)(0),           // 0: millrace.v1.OutcomeClass
 	(LeaseKind)(0),              // 1: millrace.v1.LeaseKind
@@ -3033,100 +3214,107 @@ var file_millrace_v1_session_proto_goTypes = []any{
 	(*Heartbeat)(nil),           // 9: millrace.v1.Heartbeat
 	(*Progress)(nil),            // 10: millrace.v1.Progress
 	(*Outcome)(nil),             // 11: millrace.v1.Outcome
-	(*Failure)(nil),             // 12: millrace.v1.Failure
-	(*Widening)(nil),            // 13: millrace.v1.Widening
-	(*BadRecord)(nil),           // 14: millrace.v1.BadRecord
-	(*DeadLetter)(nil),          // 15: millrace.v1.DeadLetter
-	(*Counters)(nil),            // 16: millrace.v1.Counters
-	(*Output)(nil),              // 17: millrace.v1.Output
-	(*SessionResponse)(nil),     // 18: millrace.v1.SessionResponse
-	(*Attached)(nil),            // 19: millrace.v1.Attached
-	(*JobContext)(nil),          // 20: millrace.v1.JobContext
-	(*Overflow)(nil),            // 21: millrace.v1.Overflow
-	(*Lease)(nil),               // 22: millrace.v1.Lease
-	(*Outputs)(nil),             // 23: millrace.v1.Outputs
-	(*Split)(nil),               // 24: millrace.v1.Split
-	(*OutcomeAck)(nil),          // 25: millrace.v1.OutcomeAck
-	(*Revoke)(nil),              // 26: millrace.v1.Revoke
-	nil,                         // 27: millrace.v1.Attach.LabelsEntry
-	nil,                         // 28: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil), // 29: google.protobuf.Duration
-	(*Plan)(nil),                // 30: millrace.v1.Plan
-	(OutputKind)(0),             // 31: millrace.v1.OutputKind
-	(*JobSpec)(nil),             // 32: millrace.v1.JobSpec
-	(*StagePlan)(nil),           // 33: millrace.v1.StagePlan
-	(*Upload)(nil),              // 34: millrace.v1.Upload
-	(*FileList)(nil),            // 35: millrace.v1.FileList
-	(*Fragment)(nil),            // 36: millrace.v1.Fragment
+	(*Stop)(nil),                // 12: millrace.v1.Stop
+	(*Failure)(nil),             // 13: millrace.v1.Failure
+	(*Widening)(nil),            // 14: millrace.v1.Widening
+	(*BadRecord)(nil),           // 15: millrace.v1.BadRecord
+	(*DeadLetter)(nil),          // 16: millrace.v1.DeadLetter
+	(*Counters)(nil),            // 17: millrace.v1.Counters
+	(*Output)(nil),              // 18: millrace.v1.Output
+	(*SessionResponse)(nil),     // 19: millrace.v1.SessionResponse
+	(*Attached)(nil),            // 20: millrace.v1.Attached
+	(*JobContext)(nil),          // 21: millrace.v1.JobContext
+	(*Overflow)(nil),            // 22: millrace.v1.Overflow
+	(*Lease)(nil),               // 23: millrace.v1.Lease
+	(*Outputs)(nil),             // 24: millrace.v1.Outputs
+	(*Split)(nil),               // 25: millrace.v1.Split
+	(*OutcomeAck)(nil),          // 26: millrace.v1.OutcomeAck
+	(*Revoke)(nil),              // 27: millrace.v1.Revoke
+	nil,                         // 28: millrace.v1.Attach.LabelsEntry
+	nil,                         // 29: millrace.v1.Counters.CustomEntry
+	(*durationpb.Duration)(nil), // 30: google.protobuf.Duration
+	(*Plan)(nil),                // 31: millrace.v1.Plan
+	(OutputKind)(0),             // 32: millrace.v1.OutputKind
+	(*JobSpec)(nil),             // 33: millrace.v1.JobSpec
+	(*StagePlan)(nil),           // 34: millrace.v1.StagePlan
+	(*Upload)(nil),              // 35: millrace.v1.Upload
+	(*FileList)(nil),            // 36: millrace.v1.FileList
+	(*Fragment)(nil),            // 37: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
 	8,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
 	11, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
 	9,  // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
-	27, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
+	28, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
 	7,  // 5: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
 	11, // 6: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
 	4,  // 7: millrace.v1.Attach.crash:type_name -> millrace.v1.Crash
 	5,  // 8: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
 	1,  // 9: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
 	6,  // 10: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	29, // 11: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	30, // 11: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	10, // 12: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
 	5,  // 13: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
 	5,  // 14: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
 	1,  // 15: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
 	6,  // 16: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
 	0,  // 17: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	17, // 18: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
-	16, // 19: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	12, // 20: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	29, // 21: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	30, // 22: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
-	17, // 23: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
-	14, // 24: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	13, // 25: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	12, // 26: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	6,  // 27: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	28, // 28: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	31, // 29: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
-	19, // 30: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
-	20, // 31: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	22, // 32: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	25, // 33: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	26, // 34: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	29, // 35: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	29, // 36: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	29, // 37: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	5,  // 38: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
-	5,  // 39: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	32, // 40: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	33, // 41: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	30, // 42: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	34, // 43: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	13, // 44: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	35, // 45: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
-	21, // 46: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
-	5,  // 47: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 48: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	6,  // 49: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	24, // 50: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	17, // 51: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	29, // 52: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	12, // 53: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	23, // 54: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
-	21, // 55: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
-	17, // 56: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
-	36, // 57: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	5,  // 58: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	5,  // 59: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 60: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	18, // 61: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	61, // [61:62] is the sub-list for method output_type
-	60, // [60:61] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	18, // 18: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
+	17, // 19: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	13, // 20: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	30, // 21: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	31, // 22: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	18, // 23: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
+	12, // 24: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
+	30, // 25: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	30, // 26: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	13, // 27: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
+	30, // 28: millrace.v1.Stop.failing:type_name -> google.protobuf.Duration
+	15, // 29: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	14, // 30: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	13, // 31: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	6,  // 32: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	29, // 33: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	32, // 34: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	20, // 35: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
+	21, // 36: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
+	23, // 37: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	26, // 38: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	27, // 39: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	30, // 40: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	30, // 41: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	30, // 42: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	5,  // 43: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
+	5,  // 44: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
+	33, // 45: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	34, // 46: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	31, // 47: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	35, // 48: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	14, // 49: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	36, // 50: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	22, // 51: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
+	5,  // 52: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 53: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	6,  // 54: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	25, // 55: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	18, // 56: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	30, // 57: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	13, // 58: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	24, // 59: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	22, // 60: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
+	30, // 61: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	18, // 62: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	37, // 63: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	5,  // 64: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	5,  // 65: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 66: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	19, // 67: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	67, // [67:68] is the sub-list for method output_type
+	66, // [66:67] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }
@@ -3136,7 +3324,7 @@ func file_millrace_v1_session_proto_init() {
 	}
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
-	file_millrace_v1_session_proto_msgTypes[13].OneofWrappers = []any{
+	file_millrace_v1_session_proto_msgTypes[14].OneofWrappers = []any{
 		(*DeadLetter_Record)(nil),
 		(*DeadLetter_BinaryRecord)(nil),
 	}
@@ -3146,7 +3334,7 @@ func file_millrace_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_session_proto_rawDesc), len(file_millrace_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -42,7 +42,7 @@ func (l *Ledger) jobBlocked(j *job) why.Reason {
 
 // full reports whether the job is at its concurrency limit.
 func (j *job) full() bool {
-	limit := int(j.Settings.Limits.GetMaxConcurrency())
+	limit := int(j.Settings.Limits.GetConcurrency())
 	return limit > 0 && j.leases >= limit
 }
 

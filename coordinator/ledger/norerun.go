@@ -15,13 +15,15 @@ import (
 // runsOnce reports whether the stage runs a user's program or function, and has no retries.
 // A stream is exempt: it replays its input from the last checkpoint by design.
 func (k *work) runsOnce() bool {
+	return k.job.Settings.MaxAttempts == 1 && k.runsUsersCode() && !k.isSerial()
+}
+
+// runsUsersCode reports whether the stage's batches run a program or a function.
+func (k *work) runsUsersCode() bool {
 	usersCode := func(name string) bool {
 		return strings.HasPrefix(name, program) || strings.HasPrefix(name, "function:")
 	}
-	if k.kind != plan.KindProcess || k.isSerial() {
-		return false
-	}
-	return k.job.Settings.MaxAttempts == 1 && slices.ContainsFunc(k.plan.Requires, usersCode)
+	return k.kind == plan.KindProcess && slices.ContainsFunc(k.plan.Requires, usersCode)
 }
 
 // runsOnce reports whether the task may be started only once.

@@ -120,7 +120,7 @@ func (l *Ledger) slotsFor(k *work) int {
 			slots -= w.Slots
 		}
 	}
-	if limit := int(k.job.Settings.Limits.GetMaxConcurrency()); limit > 0 {
+	if limit := int(k.job.Settings.Limits.GetConcurrency()); limit > 0 {
 		slots = min(slots, limit)
 	}
 	return max(slots, 1)

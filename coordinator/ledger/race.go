@@ -54,11 +54,20 @@ func (l *Ledger) race() {
 	l.match()
 }
 
+// speculates reports whether the stage's batches may run twice at the same time. The user's code may
+// have side effects, so it needs the user's consent.
+func (k *work) speculates() bool {
+	if given := k.job.Settings.Speculate; given != nil {
+		return *given
+	}
+	return !k.runsUsersCode()
+}
+
 // racing returns the jobs that have leases and allow speculation, sorted by ID.
 func (l *Ledger) racing() (jobs []*job) {
 	found := map[*job]bool{}
 	for _, x := range l.leases {
-		if j := x.task.work.job; !found[j] && !j.Settings.NoRace {
+		if j := x.task.work.job; !found[j] && j.work.speculates() {
 			found[j] = true
 			jobs = append(jobs, j)
 		}

@@ -366,10 +366,10 @@ func (h *harness) submitted(a args) ledger.Event {
 			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
 			Labels: labels(a.list("labels")), Requires: a.list("requires"),
-			User: a.named["user"], Once: a.has("once"), NoRace: a.has("no-race"), KeepFor: plan.Limit(a.time("for")),
+			User: a.named["user"], Once: a.has("once"), Speculate: speculate(a.has("race"), a.has("no-race")), KeepFor: plan.Limit(a.time("for")),
 			Limits: &pb.Limits{
 				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
-				RetryBudget: uint64(a.num("budget")), MaxConcurrency: uint32(a.num("limit")),
+				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")),
 			},
 			Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
 			Replaces: uint64(a.num("replaces")), Writer: uint64(a.num("replaces")),
@@ -457,4 +457,12 @@ func (h *harness) outcome(a args, lease string) *pb.Outcome {
 		o.Cuts = append(o.Cuts, at)
 	}
 	return o
+}
+
+// speculate returns a job's setting; nil if the script gives none.
+func speculate(on, off bool) *bool {
+	if on || off {
+		return &on
+	}
+	return nil
 }

@@ -51,7 +51,7 @@ func (l *Ledger) wants(j *job, at plan.Time) float64 {
 		least = minRequestedFinish
 	}
 	slots := j.work.wants(l.finishBy(j).Sub(at), least)
-	if most := j.Settings.Limits.GetMaxConcurrency(); most > 0 {
+	if most := j.Settings.Limits.GetConcurrency(); most > 0 {
 		slots = min(slots, float64(most))
 	}
 	return slots

@@ -128,7 +128,7 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 		Delay:       plan.Limit(spec.GetDelay().AsDuration()),
 		Limits:      limits,
 		MaxAttempts: api.DefaultRetries + 1,
-		NoRace:      spec.Speculate != nil && !spec.GetSpeculate(),
+		Speculate:   spec.Speculate,
 		MaxBad:      &facts.Allowance{Records: bad.Records, Share: bad.Share},
 		Labels:      spec.GetLabels(),
 		Requires:    planRequires(spec),

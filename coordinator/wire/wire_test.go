@@ -25,7 +25,7 @@ func TestSettings(t *testing.T) {
 		Priority: 5, Retries: proto.Uint32(0), Weight: proto.Float64(2.5), Delay: durationpb.New(time.Second),
 		Labels: map[string]string{"b": "2", "a": "1"},
 		Limits: &pb.Limits{
-			MaxConcurrency: 3, Deadline: durationpb.New(time.Hour), BatchTimeout: durationpb.New(time.Minute),
+			Concurrency: 3, Deadline: durationpb.New(time.Hour), BatchTimeout: durationpb.New(time.Minute),
 			MaxBad: "9", RetryBudget: 11,
 		},
 		Stages: []*pb.Stage{
@@ -37,7 +37,7 @@ func TestSettings(t *testing.T) {
 		},
 	}
 	s := Settings(spec)
-	if s.Priority != 5 || s.MaxAttempts != 1 || s.Weight != 2.5 || s.Delay.AsDuration() != time.Second || s.Limits.GetMaxConcurrency() != 3 ||
+	if s.Priority != 5 || s.MaxAttempts != 1 || s.Weight != 2.5 || s.Delay.AsDuration() != time.Second || s.Limits.GetConcurrency() != 3 ||
 		s.Limits.GetDeadline().AsDuration() != time.Hour || s.Limits.GetBatchTimeout().AsDuration() != time.Minute || s.MaxBad.Records != 9 || s.Limits.GetRetryBudget() != 11 {
 		t.Errorf("the settings are %+v", s)
 	}

@@ -163,7 +163,7 @@ func TestNothingToRetry(t *testing.T) {
 
 // logging is a program that notes each run, and fails on 3.txt until the file "fixed" exists.
 func logging(dir string) []string {
-	return []string{"--retries", "0", "--max-concurrency", "1", "--shell", "--command",
+	return []string{"--retries", "0", "--concurrency", "1", "--shell", "--command",
 		"cd '" + dir + "'; x=$(cat); echo $x >>ran; [ \"$(echo $x)\" != 'c d' -o -e fixed ] && echo $x", "?.txt"}
 }
 

@@ -812,8 +812,8 @@ type Settings struct {
 	FinishBy int64 `protobuf:"varint,5,opt,name=finish_by,json=finishBy" json:"finish_by,omitempty"`
 	// A batch's retries + 1. 0 means 4, or no limit in a serial stage.
 	MaxAttempts uint32 `protobuf:"varint,6,opt,name=max_attempts,json=maxAttempts" json:"max_attempts,omitempty"`
-	// Speculative execution is off.
-	NoRace bool `protobuf:"varint,7,opt,name=no_race,json=noRace" json:"no_race,omitempty"`
+	// As in JobSpec.
+	Speculate *bool `protobuf:"varint,7,opt,name=speculate" json:"speculate,omitempty"`
 	// How many bad records the whole job may set aside: Limits.max_bad, parsed.
 	MaxBad *Allowance `protobuf:"bytes,8,opt,name=max_bad,json=maxBad" json:"max_bad,omitempty"`
 	// The job's owner, whose quota applies. The empty name is a user too.
@@ -916,9 +916,9 @@ func (x *Settings) GetMaxAttempts() uint32 {
 	return 0
 }
 
-func (x *Settings) GetNoRace() bool {
-	if x != nil {
-		return x.NoRace
+func (x *Settings) GetSpeculate() bool {
+	if x != nil && x.Speculate != nil {
+		return *x.Speculate
 	}
 	return false
 }
@@ -2375,15 +2375,15 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xfd\x05\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\x89\x06\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
 	"\x05delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12+\n" +
 	"\x06limits\x18\x04 \x01(\v2\x13.millrace.v1.LimitsR\x06limits\x12\x1b\n" +
 	"\tfinish_by\x18\x05 \x01(\x03R\bfinishBy\x12!\n" +
-	"\fmax_attempts\x18\x06 \x01(\rR\vmaxAttempts\x12\x17\n" +
-	"\ano_race\x18\a \x01(\bR\x06noRace\x125\n" +
+	"\fmax_attempts\x18\x06 \x01(\rR\vmaxAttempts\x12#\n" +
+	"\tspeculate\x18\a \x01(\bB\x05\xaa\x01\x02\b\x01R\tspeculate\x125\n" +
 	"\amax_bad\x18\b \x01(\v2\x1c.millrace.facts.v1.AllowanceR\x06maxBad\x12\x12\n" +
 	"\x04user\x18\t \x01(\tR\x04user\x12\x16\n" +
 	"\x06groups\x18\n" +

@@ -31,7 +31,7 @@ batch: {bytes: 1.5MB, files: 4}
 delay: 1d12h
 retries: 0
 limits:
-  max_concurrency: 2
+  concurrency: 2
   deadline: 1h
   batch_timeout: 1m30s
   max_memory_bytes: 1GiB

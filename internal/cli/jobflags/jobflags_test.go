@@ -96,7 +96,7 @@ func TestFlagsMeanJobs(t *testing.T) {
 		{sql, "--batch-bytes 16MiB", query + "batch: {bytes: 16MiB}"},
 		{sql, "--delay 1m30s", query + "delay: 1m30s"},
 		{sql, "--retries 0 --timeout 5s --deadline 1d", query + "retries: 0\nlimits: {batch_timeout: 5s, deadline: 1d}"},
-		{sql, "--max-bad 7 --max-concurrency 1", query + "limits: {max_bad: 7, max_concurrency: 1}"},
+		{sql, "--max-bad 7 --concurrency 1", query + "limits: {max_bad: 7, concurrency: 1}"},
 		{sql, "--name n", query + "name: n"},
 		{[]string{"--function", "words", "-", "b"}, "", "source: {files: ['-', b]}\nstages: [{function: words}]"},
 		{command, "--ok-exit 0,1 --shell", strings.Replace(program, "%", "ok_exit: [0, 1], shell: true", 1)},

@@ -154,7 +154,7 @@ func (f *Flags) limits() {
 	f.field("timeout", "limits.batch_timeout", "stop a batch attempt that runs longer than this")
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
 	f.maxBad()
-	f.field("max-concurrency", "limits.max_concurrency", "run at most this many batches at once")
+	f.field("concurrency", "limits.concurrency", "run at most this many batches at once")
 }
 
 func (f *Flags) maxBad() {

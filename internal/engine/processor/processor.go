@@ -222,6 +222,11 @@ type Attempt struct {
 	// Skip reports a bad record. It returns nil if the job may skip the record. Otherwise it returns a FATAL
 	// *Failure that lists the bad records, and Run must return that.
 	Skip func(bad *BadRecord) error
+
+	// Calls has the rules for a step that calls the user's code. It is nil in a stream.
+	Calls *Calls
+	// Permit waits until the job's rate allows one more call. It is nil if the job has no rate.
+	Permit func(ctx context.Context) error
 }
 
 // SkipUnread is Skip for a record of the input that the step leaves out of its own calls of Read. It

@@ -176,7 +176,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	for _, t := range g.Lease.Tables {
 		inputs += len(t.Outputs)
 	}
-	switch limit := int64(j.Settings.Limits.GetMaxConcurrency()); {
+	switch limit := int64(j.Settings.Limits.GetConcurrency()); {
 	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay.AsDuration()):
 		b.fail("%v is leased while its job is uploading, paused or delayed", r)
 	case limit > 0 && v.Stats.Running > limit:

@@ -124,7 +124,7 @@ func (w *world) drawJob(n int) *jobDef {
 	if !isolated && d.hangs() {
 		d.settings.Limits.BatchTimeout = plan.Limit(w.between(time.Second, 20*time.Second))
 	} else if isolated {
-		d.settings.Limits.MaxConcurrency = 0
+		d.settings.Limits.Concurrency = 0
 	}
 	if w.params.recordWidth == 1 && w.chance(0.1) {
 		w.makeSerial(d)
@@ -238,7 +238,7 @@ func (w *world) drawSettings() *facts.Settings {
 		Priority: int32(w.maybeNumber(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), Once: w.chance(0.2),
 		Delay: plan.Limit(w.maybeDuration(0.2, 10*time.Second)), KeepFor: plan.Limit(w.maybeDuration(0.2, 10*time.Minute)),
 		MaxAttempts: uint32(w.maybeNumber(0.3, 1, 6)), MaxBad: w.drawAllowance(),
-		Limits: &pb.Limits{Deadline: plan.Limit(w.maybeDuration(0.1, time.Minute)), RetryBudget: uint64(w.maybeNumber(0.1, 1, 20)), MaxConcurrency: uint32(w.maybeNumber(0.2, 1, 4))},
+		Limits: &pb.Limits{Deadline: plan.Limit(w.maybeDuration(0.1, time.Minute)), RetryBudget: uint64(w.maybeNumber(0.1, 1, 20)), Concurrency: uint32(w.maybeNumber(0.2, 1, 4))},
 	}
 	if w.chance(0.5) {
 		s.Weight = 0.1 + 4*w.Float64()

@@ -32,7 +32,7 @@ func (w *world) makeLarge(d *jobDef) {
 		func() { s.Priority = one(w, []int32{api.MinPriority, api.MaxPriority}) },
 		func() { s.Weight = one(w, []float64{api.MinWeight, api.MaxWeight}) },
 		func() { s.Limits.Deadline, s.KeepFor = plan.Limit(math.MaxInt64), plan.Limit(math.MaxInt64) },
-		func() { s.Limits.RetryBudget, s.Limits.MaxConcurrency = math.MaxInt64, math.MaxUint32 },
+		func() { s.Limits.RetryBudget, s.Limits.Concurrency = math.MaxInt64, math.MaxUint32 },
 		func() { s.MaxBad = &facts.Allowance{Records: math.MaxUint64} },
 	})()
 }

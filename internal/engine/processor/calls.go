@@ -1,0 +1,201 @@
+package processor
+
+import (
+	"errors"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Calls has the rules for calling the user's code in one batch, and notes how the calls went. It is
+// safe for concurrent use. Nil has no retries and no limits.
+//
+// A step makes one call at a time, in the order of its input:
+//
+//  1. It calls Begin when it has the first record. It reports the start of a process with Loaded.
+//  2. When Left is over, it calls HandBack for the next record, finishes its output, and returns nil.
+//  3. It drops the output of a failed call, and repeats the call up to Retries times, after a Pause.
+//     Then it calls Retried and, if no call succeeded, GiveUp.
+//
+// A step counts a record with Attempt.Read, or skips it, only when the records before it are finished.
+type Calls struct {
+	rules CallRules
+	*callNotes
+}
+
+// CallRules are the settings of Calls.
+type CallRules struct {
+	// Retries is how often a failed call is repeated.
+	Retries int
+	// Timeout limits each call; 0 for no limit.
+	Timeout time.Duration
+	// MayStop means that the batch can end before any record of the step.
+	MayStop bool
+	// For is the time after which a batch that may stop starts no further call; 0 for no limit.
+	For time.Duration
+	// Futile counts the stage's records in a row that failed in all their calls. It may be nil.
+	Futile *atomic.Int64
+}
+
+// callNotes is the part of Calls that all steps of a batch share.
+type callNotes struct {
+	mu           sync.Mutex
+	report       CallReport
+	failingSince time.Time // of the latest record that was retried
+}
+
+// CallReport says how the calls of a batch went so far.
+type CallReport struct {
+	// Began is when the first record was at hand; zero if there was none.
+	Began time.Time
+	// Loading is the time that processes took to start, and LoadingFirst its part before Began.
+	Loading, LoadingFirst time.Duration
+	// Repeated is the number of records with more than one call.
+	Repeated int64
+	// SlowRecord describes the record of a slow call that is still running.
+	SlowRecord string
+	// Stop is the first record that is not finished; nil unless the batch ended early.
+	Stop *Mark
+	// Failure is set if that record has failed, and Failing is the time since it first did.
+	Failure *Failure
+	Failing time.Duration
+}
+
+// Mark locates a record of a step's input.
+type Mark struct {
+	// Index is the number of records before it in the step's input.
+	Index int64
+	// File and Offset are as in BadRecord. A record of a text file needs both.
+	File   string
+	Offset int64
+}
+
+// NewCalls returns the Calls for one attempt.
+func NewCalls(rules CallRules) *Calls { return &Calls{rules, &callNotes{}} }
+
+// Later returns the Calls for the steps after the first one that makes calls. Their records are not
+// those of the stage's input, so they can't end the batch early.
+func (c *Calls) Later() *Calls {
+	if c == nil {
+		return nil
+	}
+	later := *c
+	later.rules.MayStop = false
+	return &later
+}
+
+// Rules returns the settings.
+func (c *Calls) Rules() CallRules {
+	if c == nil {
+		return CallRules{}
+	}
+	return c.rules
+}
+
+func (c *Calls) locked(f func()) {
+	if c != nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		f()
+	}
+}
+
+// Report returns the notes so far.
+func (c *Calls) Report() (r CallReport) {
+	c.locked(func() { r = c.report })
+	return r
+}
+
+// Begin notes that the first record is at hand. Only its first call counts.
+func (c *Calls) Begin() {
+	c.locked(func() {
+		if c.report.Began.IsZero() {
+			c.report.Began, c.report.LoadingFirst = time.Now(), c.report.Loading
+		}
+	})
+}
+
+// Loaded notes how long the batch waited for a process to start and load its code. That time says
+// nothing about the speed of calls.
+func (c *Calls) Loaded(took time.Duration) { c.locked(func() { c.report.Loading += took }) }
+
+// Left returns how much longer the batch may start calls, and false if there is no limit. The first
+// call is always made.
+func (c *Calls) Left() (left time.Duration, limited bool) {
+	rules, r := c.Rules(), c.Report()
+	if left = rules.For; !r.Began.IsZero() {
+		left += r.Loading - r.LoadingFirst - time.Since(r.Began)
+	}
+	return left, rules.MayStop && rules.For > 0
+}
+
+// Overdue reports whether the batch should hand its remaining records back.
+func (c *Calls) Overdue() bool {
+	left, limited := c.Left()
+	return limited && left <= 0
+}
+
+// HandBack ends an overdue batch before a record that has had no call.
+func (c *Calls) HandBack(next Mark) { c.locked(func() { c.report.Stop = &next }) }
+
+// SlowCall is the duration from which a running call is reported with Slow.
+const SlowCall = time.Second
+
+// Slow describes the record of a call that has run for SlowCall. An empty text ends the report.
+func (c *Calls) Slow(record string) { c.locked(func() { c.report.SlowRecord = record }) }
+
+// The pause before a retry starts at firstPause, and grows fourfold up to longestPause.
+const firstPause, longestPause = 100 * time.Millisecond, 30 * time.Second
+
+// Pause returns how long to wait before a retry, counted from 1. Each record in a row that retries
+// didn't help halves the pauses, because thousands of bad records would otherwise take hours.
+func (c *Calls) Pause(retry int) time.Duration {
+	if retry == 1 {
+		c.locked(func() { c.failingSince = time.Now() })
+	}
+	pause := min(firstPause<<(2*min(retry-1, 10)), longestPause)
+	if futile := c.Rules().Futile; futile != nil {
+		pause >>= futile.Load()
+	}
+	return pause - rand.N(pause/2+1)
+}
+
+// Retried counts records that had more than one call, and says whether the last one succeeded.
+func (c *Calls) Retried(records int64, succeeded bool) {
+	c.locked(func() { c.report.Repeated += records })
+	switch futile := c.Rules().Futile; {
+	case futile == nil:
+	case succeeded:
+		futile.Store(0)
+	default:
+		futile.Add(1)
+	}
+}
+
+// ErrStopped tells a step that its batch ends before the current record. The step doesn't count that
+// record, finishes the output of the earlier ones, and returns nil.
+var ErrStopped = errors.New("the batch ends early")
+
+// GiveUp handles a record whose calls have all failed. It returns nil if the record was skipped, and
+// the step counts it and continues. Otherwise it returns ErrStopped, or the error for Run to return.
+// The failure names the record in Detail.BadRecords.
+func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
+	switch c := a.Calls; {
+	case c == nil:
+		return failure
+	case c.rules.MayStop: // the coordinator can tell a bad record from an outage
+		c.locked(func() {
+			if c.report.Stop, c.report.Failure = &at, failure; c.rules.Retries > 0 && !c.failingSince.IsZero() {
+				c.report.Failing = time.Since(c.failingSince)
+			}
+		})
+		return ErrStopped
+	case a.MaySkip:
+		return a.Skip(bad)
+	}
+	failure.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL // a retry of the batch would repeat the good calls
+	return failure
+}

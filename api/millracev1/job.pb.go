@@ -146,6 +146,8 @@ const (
 	Format_FORMAT_PARQUET Format = 4
 	// Apache Arrow IPC, file or stream.
 	Format_FORMAT_ARROW Format = 5
+	// Each file is one record, with the columns path, size and content. Only for input.
+	Format_FORMAT_FILES Format = 6
 )
 
 // Enum value maps for Format.
@@ -157,6 +159,7 @@ var (
 		3: "FORMAT_JSON",
 		4: "FORMAT_PARQUET",
 		5: "FORMAT_ARROW",
+		6: "FORMAT_FILES",
 	}
 	Format_value = map[string]int32{
 		"FORMAT_UNSPECIFIED": 0,
@@ -165,6 +168,7 @@ var (
 		"FORMAT_JSON":        3,
 		"FORMAT_PARQUET":     4,
 		"FORMAT_ARROW":       5,
+		"FORMAT_FILES":       6,
 	}
 )
 
@@ -2392,7 +2396,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\aResults\x12\x17\n" +
 	"\x13RESULTS_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rRESULTS_FINAL\x10\x01\x12\x13\n" +
-	"\x0fRESULTS_CHANGES\x10\x02*y\n" +
+	"\x0fRESULTS_CHANGES\x10\x02*\x8b\x01\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fFORMAT_LINES\x10\x01\x12\x0e\n" +
@@ -2400,7 +2404,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"FORMAT_CSV\x10\x02\x12\x0f\n" +
 	"\vFORMAT_JSON\x10\x03\x12\x12\n" +
 	"\x0eFORMAT_PARQUET\x10\x04\x12\x10\n" +
-	"\fFORMAT_ARROW\x10\x05*\x83\x01\n" +
+	"\fFORMAT_ARROW\x10\x05\x12\x10\n" +
+	"\fFORMAT_FILES\x10\x06*\x83\x01\n" +
 	"\vCompression\x12\x1b\n" +
 	"\x17COMPRESSION_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10COMPRESSION_NONE\x10\x01\x12\x14\n" +

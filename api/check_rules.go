@@ -144,6 +144,7 @@ func (c *checker) stage(at string, stage *pb.Stage) {
 		if _, _, ok := SplitPython(p.Python); !ok {
 			c.add(at+".python", "is "+quoted(p.Python), "give a file and a function, as in clean.py:parse")
 		}
+		c.python(at+".python_options", stage.GetPythonOptions())
 	}
 	if stage.GetColumns() != "" && stage.GetPython() == "" && stage.GetCommand() == "" {
 		c.add(at+".columns", "apply only to command and python stages", "leave them out; the input's columns are declared by source.types")

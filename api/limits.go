@@ -117,6 +117,8 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Stage.columns":                 {0, maxColumnsBytes, 0},
 		"millrace.v1.PythonOptions.module":          {0, MaxInlineBytes, 0},
 		"millrace.v1.PythonOptions.interpreter":     {0, MaxPathBytes, 0},
+		"millrace.v1.PythonOptions.size":            {0, maxCallRecords, 0},
+		"millrace.v1.PythonOptions.args":            {0, MaxEnvironment, MaxEnvironmentBytes},
 		"millrace.v1.Stage.function":                {1, maxFunctionNameBytes, 0},
 		"millrace.v1.CommandOptions.ok_exit":        {0, MaxOkExits, 0},
 		"millrace.v1.CommandOptions.env":            {0, MaxEnvironment, MaxEnvironmentBytes},

@@ -260,6 +260,63 @@ func (Compression) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{3}
 }
 
+// The type of a batch in Python.
+type PythonFormat int32
+
+const (
+	// Arrow.
+	PythonFormat_PYTHON_FORMAT_UNSPECIFIED PythonFormat = 0
+	// A pyarrow.Table.
+	PythonFormat_PYTHON_FORMAT_ARROW PythonFormat = 1
+	// A dict with a numpy array for each column.
+	PythonFormat_PYTHON_FORMAT_NUMPY PythonFormat = 2
+	// A pandas.DataFrame.
+	PythonFormat_PYTHON_FORMAT_PANDAS PythonFormat = 3
+)
+
+// Enum value maps for PythonFormat.
+var (
+	PythonFormat_name = map[int32]string{
+		0: "PYTHON_FORMAT_UNSPECIFIED",
+		1: "PYTHON_FORMAT_ARROW",
+		2: "PYTHON_FORMAT_NUMPY",
+		3: "PYTHON_FORMAT_PANDAS",
+	}
+	PythonFormat_value = map[string]int32{
+		"PYTHON_FORMAT_UNSPECIFIED": 0,
+		"PYTHON_FORMAT_ARROW":       1,
+		"PYTHON_FORMAT_NUMPY":       2,
+		"PYTHON_FORMAT_PANDAS":      3,
+	}
+)
+
+func (x PythonFormat) Enum() *PythonFormat {
+	p := new(PythonFormat)
+	*p = x
+	return p
+}
+
+func (x PythonFormat) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (PythonFormat) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_job_proto_enumTypes[4].Descriptor()
+}
+
+func (PythonFormat) Type() protoreflect.EnumType {
+	return &file_millrace_v1_job_proto_enumTypes[4]
+}
+
+func (x PythonFormat) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use PythonFormat.Descriptor instead.
+func (PythonFormat) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
+}
+
 // How a stage's output reaches the next stage.
 type Exchange int32
 
@@ -302,11 +359,11 @@ func (x Exchange) String() string {
 }
 
 func (Exchange) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[4].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[5].Descriptor()
 }
 
 func (Exchange) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[4]
+	return &file_millrace_v1_job_proto_enumTypes[5]
 }
 
 func (x Exchange) Number() protoreflect.EnumNumber {
@@ -315,7 +372,7 @@ func (x Exchange) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Exchange.Descriptor instead.
 func (Exchange) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
 }
 
 // The compression inside a Parquet file.
@@ -363,11 +420,11 @@ func (x ParquetCodec) String() string {
 }
 
 func (ParquetCodec) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[5].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[6].Descriptor()
 }
 
 func (ParquetCodec) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[5]
+	return &file_millrace_v1_job_proto_enumTypes[6]
 }
 
 func (x ParquetCodec) Number() protoreflect.EnumNumber {
@@ -376,7 +433,7 @@ func (x ParquetCodec) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ParquetCodec.Descriptor instead.
 func (ParquetCodec) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{6}
 }
 
 // A job: its source, its stages and its sink. A job file has the same fields.
@@ -1478,13 +1535,18 @@ type PythonOptions struct {
 	Module string `protobuf:"bytes,1,opt,name=module,proto3" json:"module,omitempty"`
 	// The interpreter. Default: python3.
 	Interpreter string `protobuf:"bytes,2,opt,name=interpreter,proto3" json:"interpreter,omitempty"`
-	// Call the function once per batch, with a pyarrow.Table.
+	// Call the function with many records at once.
 	Batches bool `protobuf:"varint,3,opt,name=batches,proto3" json:"batches,omitempty"`
 	// With `batches`: the records in each call. Default: by measured speed.
 	Size uint32 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
 	// Run the calls of a plain function in threads of one process. The calls of an `async def`
 	// function always share a process.
-	Threads       bool `protobuf:"varint,5,opt,name=threads,proto3" json:"threads,omitempty"`
+	Threads bool `protobuf:"varint,5,opt,name=threads,proto3" json:"threads,omitempty"`
+	// Keyword arguments for the class, or for each call of the function. A value that is JSON, such
+	// as 5 or [1, 2], is parsed; any other value is a str.
+	Args map[string]string `protobuf:"bytes,10,rep,name=args,proto3" json:"args,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// With `batches`: the type of the function's argument.
+	Format        PythonFormat `protobuf:"varint,11,opt,name=format,proto3,enum=millrace.v1.PythonFormat" json:"format,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1552,6 +1614,20 @@ func (x *PythonOptions) GetThreads() bool {
 		return x.Threads
 	}
 	return false
+}
+
+func (x *PythonOptions) GetArgs() map[string]string {
+	if x != nil {
+		return x.Args
+	}
+	return nil
+}
+
+func (x *PythonOptions) GetFormat() PythonFormat {
+	if x != nil {
+		return x.Format
+	}
+	return PythonFormat_PYTHON_FORMAT_UNSPECIFIED
 }
 
 // How to run a program.
@@ -2331,13 +2407,19 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageR\x06stages\x12\x14\n" +
 	"\x05until\x18\x02 \x01(\tR\x05until\x12\x1d\n" +
 	"\n" +
-	"max_rounds\x18\x03 \x01(\rR\tmaxRounds\"\x91\x01\n" +
+	"max_rounds\x18\x03 \x01(\rR\tmaxRounds\"\xb7\x02\n" +
 	"\rPythonOptions\x12\x16\n" +
 	"\x06module\x18\x01 \x01(\tR\x06module\x12 \n" +
 	"\vinterpreter\x18\x02 \x01(\tR\vinterpreter\x12\x18\n" +
 	"\abatches\x18\x03 \x01(\bR\abatches\x12\x12\n" +
 	"\x04size\x18\x04 \x01(\rR\x04size\x12\x18\n" +
-	"\athreads\x18\x05 \x01(\bR\athreads\"\xb5\x02\n" +
+	"\athreads\x18\x05 \x01(\bR\athreads\x128\n" +
+	"\x04args\x18\n" +
+	" \x03(\v2$.millrace.v1.PythonOptions.ArgsEntryR\x04args\x121\n" +
+	"\x06format\x18\v \x01(\x0e2\x19.millrace.v1.PythonFormatR\x06format\x1a7\n" +
+	"\tArgsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb5\x02\n" +
 	"\x0eCommandOptions\x126\n" +
 	"\finput_format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\vinputFormat\x128\n" +
 	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\foutputFormat\x12\x17\n" +
@@ -2411,7 +2493,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x10COMPRESSION_NONE\x10\x01\x12\x14\n" +
 	"\x10COMPRESSION_GZIP\x10\x02\x12\x14\n" +
 	"\x10COMPRESSION_ZSTD\x10\x03\x12\x15\n" +
-	"\x11COMPRESSION_BZIP2\x10\x04*c\n" +
+	"\x11COMPRESSION_BZIP2\x10\x04*y\n" +
+	"\fPythonFormat\x12\x1d\n" +
+	"\x19PYTHON_FORMAT_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13PYTHON_FORMAT_ARROW\x10\x01\x12\x17\n" +
+	"\x13PYTHON_FORMAT_NUMPY\x10\x02\x12\x18\n" +
+	"\x14PYTHON_FORMAT_PANDAS\x10\x03*c\n" +
 	"\bExchange\x12\x18\n" +
 	"\x14EXCHANGE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10EXCHANGE_FORWARD\x10\x01\x12\x14\n" +
@@ -2436,85 +2523,89 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_job_proto_rawDescData
 }
 
-var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
+var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_millrace_v1_job_proto_goTypes = []any{
 	(Gap)(0),                    // 0: millrace.v1.Gap
 	(Results)(0),                // 1: millrace.v1.Results
 	(Format)(0),                 // 2: millrace.v1.Format
 	(Compression)(0),            // 3: millrace.v1.Compression
-	(Exchange)(0),               // 4: millrace.v1.Exchange
-	(ParquetCodec)(0),           // 5: millrace.v1.ParquetCodec
-	(*JobSpec)(nil),             // 6: millrace.v1.JobSpec
-	(*Follow)(nil),              // 7: millrace.v1.Follow
-	(*Source)(nil),              // 8: millrace.v1.Source
-	(*Kafka)(nil),               // 9: millrace.v1.Kafka
-	(*IntegerRange)(nil),        // 10: millrace.v1.IntegerRange
-	(*Csv)(nil),                 // 11: millrace.v1.Csv
-	(*Stage)(nil),               // 12: millrace.v1.Stage
-	(*Repeat)(nil),              // 13: millrace.v1.Repeat
-	(*PythonOptions)(nil),       // 14: millrace.v1.PythonOptions
-	(*CommandOptions)(nil),      // 15: millrace.v1.CommandOptions
-	(*Sink)(nil),                // 16: millrace.v1.Sink
-	(*ParquetOptions)(nil),      // 17: millrace.v1.ParquetOptions
-	(*Webhook)(nil),             // 18: millrace.v1.Webhook
-	(*PostgresSink)(nil),        // 19: millrace.v1.PostgresSink
-	(*FileSink)(nil),            // 20: millrace.v1.FileSink
-	(*Batching)(nil),            // 21: millrace.v1.Batching
-	(*Limits)(nil),              // 22: millrace.v1.Limits
-	nil,                         // 23: millrace.v1.JobSpec.LabelsEntry
-	nil,                         // 24: millrace.v1.JobSpec.TablesEntry
-	nil,                         // 25: millrace.v1.JobSpec.TableOptionsEntry
-	nil,                         // 26: millrace.v1.CommandOptions.EnvEntry
-	(*durationpb.Duration)(nil), // 27: google.protobuf.Duration
+	(PythonFormat)(0),           // 4: millrace.v1.PythonFormat
+	(Exchange)(0),               // 5: millrace.v1.Exchange
+	(ParquetCodec)(0),           // 6: millrace.v1.ParquetCodec
+	(*JobSpec)(nil),             // 7: millrace.v1.JobSpec
+	(*Follow)(nil),              // 8: millrace.v1.Follow
+	(*Source)(nil),              // 9: millrace.v1.Source
+	(*Kafka)(nil),               // 10: millrace.v1.Kafka
+	(*IntegerRange)(nil),        // 11: millrace.v1.IntegerRange
+	(*Csv)(nil),                 // 12: millrace.v1.Csv
+	(*Stage)(nil),               // 13: millrace.v1.Stage
+	(*Repeat)(nil),              // 14: millrace.v1.Repeat
+	(*PythonOptions)(nil),       // 15: millrace.v1.PythonOptions
+	(*CommandOptions)(nil),      // 16: millrace.v1.CommandOptions
+	(*Sink)(nil),                // 17: millrace.v1.Sink
+	(*ParquetOptions)(nil),      // 18: millrace.v1.ParquetOptions
+	(*Webhook)(nil),             // 19: millrace.v1.Webhook
+	(*PostgresSink)(nil),        // 20: millrace.v1.PostgresSink
+	(*FileSink)(nil),            // 21: millrace.v1.FileSink
+	(*Batching)(nil),            // 22: millrace.v1.Batching
+	(*Limits)(nil),              // 23: millrace.v1.Limits
+	nil,                         // 24: millrace.v1.JobSpec.LabelsEntry
+	nil,                         // 25: millrace.v1.JobSpec.TablesEntry
+	nil,                         // 26: millrace.v1.JobSpec.TableOptionsEntry
+	nil,                         // 27: millrace.v1.PythonOptions.ArgsEntry
+	nil,                         // 28: millrace.v1.CommandOptions.EnvEntry
+	(*durationpb.Duration)(nil), // 29: google.protobuf.Duration
 }
 var file_millrace_v1_job_proto_depIdxs = []int32{
-	8,  // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
-	12, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
-	16, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
-	21, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	27, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
-	22, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
-	23, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
-	7,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
-	24, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
-	25, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
-	27, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	27, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	27, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	9,  // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
+	13, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
+	17, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
+	22, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
+	29, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	23, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
+	24, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
+	8,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
+	25, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
+	26, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
+	29, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	29, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	29, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
 	1,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
 	0,  // 14: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
-	10, // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
+	11, // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
 	2,  // 16: millrace.v1.Source.format:type_name -> millrace.v1.Format
 	3,  // 17: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
-	11, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
-	9,  // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
-	13, // 20: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
-	4,  // 21: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
-	15, // 22: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
-	14, // 23: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	12, // 24: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
-	2,  // 25: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
-	2,  // 26: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	26, // 27: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	20, // 28: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
-	2,  // 29: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	9,  // 30: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	19, // 31: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	18, // 32: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	17, // 33: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
-	5,  // 34: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
-	27, // 35: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	27, // 36: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	27, // 37: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	27, // 38: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	27, // 39: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	8,  // 40: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	41, // [41:41] is the sub-list for method output_type
-	41, // [41:41] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	12, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
+	10, // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
+	14, // 20: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
+	5,  // 21: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
+	16, // 22: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
+	15, // 23: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
+	13, // 24: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
+	27, // 25: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
+	4,  // 26: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
+	2,  // 27: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
+	2,  // 28: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
+	28, // 29: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	21, // 30: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	2,  // 31: millrace.v1.Sink.format:type_name -> millrace.v1.Format
+	10, // 32: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	20, // 33: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	19, // 34: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	18, // 35: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
+	6,  // 36: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
+	29, // 37: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	29, // 38: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	29, // 39: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	29, // 40: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	29, // 41: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	9,  // 42: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	43, // [43:43] is the sub-list for method output_type
+	43, // [43:43] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }
@@ -2537,8 +2628,8 @@ func file_millrace_v1_job_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_proto_rawDesc), len(file_millrace_v1_job_proto_rawDesc)),
-			NumEnums:      6,
-			NumMessages:   21,
+			NumEnums:      7,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -32,7 +32,7 @@ var runGroups = []flagGroup{
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "store", "key"}},
 	{"Inspect the job", []string{"explain", "stats", "events", "quiet", "name", "help"}},
 	{"Run a program (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
-	{"Call a Python function (--python)", []string{"python-batches", "python-interpreter"}},
+	{"Call a Python function (--python)", []string{"python-arg", "threads", "python-batches", "size", "python-format", "python-interpreter"}},
 	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},
 	{"Tune resources and batch sizes (automatic by default)", []string{"slots", "max-memory", "concurrency",
 		"batches", "batch-records", "batch-bytes", "batch-files", "partitions", "delay"}},

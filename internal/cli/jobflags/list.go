@@ -179,7 +179,11 @@ func (f *Flags) command() {
 }
 
 func (f *Flags) python() {
-	f.field("python-batches", "stages[].python_options.batches", "call the function once per batch, with a pyarrow.Table").inStages(pythonStages)
+	f.field("python-batches", "stages[].python_options.batches", "call the function with many records at once").inStages(pythonStages)
+	f.field("size", "stages[].python_options.size", "with --python-batches, the records in each call (default: by measured speed)").inStages(pythonStages)
+	f.field("python-format", "stages[].python_options.format", "with --python-batches, the type of the function's argument (default arrow)").inStages(pythonStages)
+	f.field("python-arg", "stages[].python_options.args", "pass a keyword argument to the class or function, such as model=small (repeatable)").inStages(pythonStages)
+	f.field("threads", "stages[].python_options.threads", "run the calls in threads of one process, for a function that mostly waits").inStages(pythonStages)
 	f.text("python-interpreter", "stages[].python_options.interpreter", "program", "the Python to run (default: the active virtual environment, or python3)").inStages(pythonStages)
 }
 

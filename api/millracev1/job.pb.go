@@ -729,7 +729,7 @@ func (x *Follow) GetKeepLate() bool {
 	return false
 }
 
-// The input: exactly one of files, stdin, records, range and kafka. A stream may have both
+// The input: exactly one of files, stdin, records, range, lists and kafka. A stream may have both
 // files and kafka.
 type Source struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -770,7 +770,10 @@ type Source struct {
 	Filename bool `protobuf:"varint,30,opt,name=filename,proto3" json:"filename,omitempty"`
 	// Leave out the CSV and JSON records that can't be read. Unlike with `limits.max_bad`, they are
 	// neither counted nor kept.
-	IgnoreErrors  bool `protobuf:"varint,31,opt,name=ignore_errors,json=ignoreErrors,proto3" json:"ignore_errors,omitempty"`
+	IgnoreErrors bool `protobuf:"varint,31,opt,name=ignore_errors,json=ignoreErrors,proto3" json:"ignore_errors,omitempty"`
+	// The first stage's program runs once for each combination of one value from each list; at most
+	// 1 MiB of values in total. On the command line, each list follows `:::`.
+	Lists         []*ValueList `protobuf:"bytes,40,rep,name=lists,proto3" json:"lists,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -931,6 +934,59 @@ func (x *Source) GetIgnoreErrors() bool {
 	return false
 }
 
+func (x *Source) GetLists() []*ValueList {
+	if x != nil {
+		return x.Lists
+	}
+	return nil
+}
+
+// The values of one of a program's arguments.
+type ValueList struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The values, as text.
+	Values        []string `protobuf:"bytes,1,rep,name=values,proto3" json:"values,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ValueList) Reset() {
+	*x = ValueList{}
+	mi := &file_millrace_v1_job_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ValueList) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ValueList) ProtoMessage() {}
+
+func (x *ValueList) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ValueList.ProtoReflect.Descriptor instead.
+func (*ValueList) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ValueList) GetValues() []string {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
 // Kafka brokers and topics.
 type Kafka struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -955,7 +1011,7 @@ type Kafka struct {
 
 func (x *Kafka) Reset() {
 	*x = Kafka{}
-	mi := &file_millrace_v1_job_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -967,7 +1023,7 @@ func (x *Kafka) String() string {
 func (*Kafka) ProtoMessage() {}
 
 func (x *Kafka) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -980,7 +1036,7 @@ func (x *Kafka) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Kafka.ProtoReflect.Descriptor instead.
 func (*Kafka) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Kafka) GetBrokers() []string {
@@ -1045,7 +1101,7 @@ type IntegerRange struct {
 
 func (x *IntegerRange) Reset() {
 	*x = IntegerRange{}
-	mi := &file_millrace_v1_job_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1057,7 +1113,7 @@ func (x *IntegerRange) String() string {
 func (*IntegerRange) ProtoMessage() {}
 
 func (x *IntegerRange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1070,7 +1126,7 @@ func (x *IntegerRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegerRange.ProtoReflect.Descriptor instead.
 func (*IntegerRange) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *IntegerRange) GetFrom() int64 {
@@ -1128,7 +1184,7 @@ type Csv struct {
 
 func (x *Csv) Reset() {
 	*x = Csv{}
-	mi := &file_millrace_v1_job_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1140,7 +1196,7 @@ func (x *Csv) String() string {
 func (*Csv) ProtoMessage() {}
 
 func (x *Csv) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1153,7 +1209,7 @@ func (x *Csv) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Csv.ProtoReflect.Descriptor instead.
 func (*Csv) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Csv) GetDelimiter() string {
@@ -1302,7 +1358,7 @@ type Stage struct {
 
 func (x *Stage) Reset() {
 	*x = Stage{}
-	mi := &file_millrace_v1_job_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1314,7 +1370,7 @@ func (x *Stage) String() string {
 func (*Stage) ProtoMessage() {}
 
 func (x *Stage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1327,7 +1383,7 @@ func (x *Stage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stage.ProtoReflect.Descriptor instead.
 func (*Stage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Stage) GetName() string {
@@ -1434,7 +1490,7 @@ type Stage_Sql struct {
 }
 
 type Stage_Command struct {
-	// A program that reads standard input and writes standard output.
+	// A program that writes standard output. It reads standard input, or gets each file's path for `{}`.
 	Command string `protobuf:"bytes,3,opt,name=command,proto3,oneof"`
 }
 
@@ -1479,7 +1535,7 @@ type Repeat struct {
 
 func (x *Repeat) Reset() {
 	*x = Repeat{}
-	mi := &file_millrace_v1_job_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1491,7 +1547,7 @@ func (x *Repeat) String() string {
 func (*Repeat) ProtoMessage() {}
 
 func (x *Repeat) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1504,7 +1560,7 @@ func (x *Repeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Repeat.ProtoReflect.Descriptor instead.
 func (*Repeat) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Repeat) GetStages() []*Stage {
@@ -1553,7 +1609,7 @@ type PythonOptions struct {
 
 func (x *PythonOptions) Reset() {
 	*x = PythonOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1565,7 +1621,7 @@ func (x *PythonOptions) String() string {
 func (*PythonOptions) ProtoMessage() {}
 
 func (x *PythonOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1578,7 +1634,7 @@ func (x *PythonOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonOptions.ProtoReflect.Descriptor instead.
 func (*PythonOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PythonOptions) GetModule() string {
@@ -1643,6 +1699,9 @@ type CommandOptions struct {
 	Shell bool `protobuf:"varint,4,opt,name=shell,proto3" json:"shell,omitempty"`
 	// Reuse the process for many batches, exchanged as Arrow IPC streams.
 	Warm bool `protobuf:"varint,5,opt,name=warm,proto3" json:"warm,omitempty"`
+	// Run the program once for each line or record, with its values in place of `{}`, `{1}` or
+	// `{name}`. A failed run is set aside, and is repeated only if the job sets `retries`.
+	EachLine bool `protobuf:"varint,10,opt,name=each_line,json=eachLine,proto3" json:"each_line,omitempty"`
 	// Extra environment variables.
 	Env           map[string]string `protobuf:"bytes,6,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
@@ -1651,7 +1710,7 @@ type CommandOptions struct {
 
 func (x *CommandOptions) Reset() {
 	*x = CommandOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1663,7 +1722,7 @@ func (x *CommandOptions) String() string {
 func (*CommandOptions) ProtoMessage() {}
 
 func (x *CommandOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1676,7 +1735,7 @@ func (x *CommandOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandOptions.ProtoReflect.Descriptor instead.
 func (*CommandOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CommandOptions) GetInputFormat() Format {
@@ -1714,6 +1773,13 @@ func (x *CommandOptions) GetWarm() bool {
 	return false
 }
 
+func (x *CommandOptions) GetEachLine() bool {
+	if x != nil {
+		return x.EachLine
+	}
+	return false
+}
+
 func (x *CommandOptions) GetEnv() map[string]string {
 	if x != nil {
 		return x.Env
@@ -1742,7 +1808,7 @@ type Sink struct {
 
 func (x *Sink) Reset() {
 	*x = Sink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1754,7 +1820,7 @@ func (x *Sink) String() string {
 func (*Sink) ProtoMessage() {}
 
 func (x *Sink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1767,7 +1833,7 @@ func (x *Sink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sink.ProtoReflect.Descriptor instead.
 func (*Sink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Sink) GetFiles() *FileSink {
@@ -1825,7 +1891,7 @@ type ParquetOptions struct {
 
 func (x *ParquetOptions) Reset() {
 	*x = ParquetOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1837,7 +1903,7 @@ func (x *ParquetOptions) String() string {
 func (*ParquetOptions) ProtoMessage() {}
 
 func (x *ParquetOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1850,7 +1916,7 @@ func (x *ParquetOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParquetOptions.ProtoReflect.Descriptor instead.
 func (*ParquetOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ParquetOptions) GetCompression() ParquetCodec {
@@ -1885,7 +1951,7 @@ type Webhook struct {
 
 func (x *Webhook) Reset() {
 	*x = Webhook{}
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1897,7 +1963,7 @@ func (x *Webhook) String() string {
 func (*Webhook) ProtoMessage() {}
 
 func (x *Webhook) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1910,7 +1976,7 @@ func (x *Webhook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Webhook.ProtoReflect.Descriptor instead.
 func (*Webhook) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Webhook) GetUrl() string {
@@ -1956,7 +2022,7 @@ type PostgresSink struct {
 
 func (x *PostgresSink) Reset() {
 	*x = PostgresSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1968,7 +2034,7 @@ func (x *PostgresSink) String() string {
 func (*PostgresSink) ProtoMessage() {}
 
 func (x *PostgresSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1981,7 +2047,7 @@ func (x *PostgresSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostgresSink.ProtoReflect.Descriptor instead.
 func (*PostgresSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PostgresSink) GetUrl() string {
@@ -2026,7 +2092,7 @@ type FileSink struct {
 
 func (x *FileSink) Reset() {
 	*x = FileSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2038,7 +2104,7 @@ func (x *FileSink) String() string {
 func (*FileSink) ProtoMessage() {}
 
 func (x *FileSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2051,7 +2117,7 @@ func (x *FileSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileSink.ProtoReflect.Descriptor instead.
 func (*FileSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FileSink) GetFolder() string {
@@ -2116,7 +2182,7 @@ type Batching struct {
 
 func (x *Batching) Reset() {
 	*x = Batching{}
-	mi := &file_millrace_v1_job_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2128,7 +2194,7 @@ func (x *Batching) String() string {
 func (*Batching) ProtoMessage() {}
 
 func (x *Batching) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2141,7 +2207,7 @@ func (x *Batching) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batching.ProtoReflect.Descriptor instead.
 func (*Batching) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Batching) GetBatches() uint64 {
@@ -2202,7 +2268,7 @@ type Limits struct {
 
 func (x *Limits) Reset() {
 	*x = Limits{}
-	mi := &file_millrace_v1_job_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2214,7 +2280,7 @@ func (x *Limits) String() string {
 func (*Limits) ProtoMessage() {}
 
 func (x *Limits) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2227,7 +2293,7 @@ func (x *Limits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Limits.ProtoReflect.Descriptor instead.
 func (*Limits) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Limits) GetConcurrency() uint32 {
@@ -2317,7 +2383,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05since\x18\x05 \x01(\tR\x05since\x12\x14\n" +
 	"\x05until\x18\x06 \x01(\tR\x05until\x12'\n" +
 	"\x06on_gap\x18\a \x01(\x0e2\x10.millrace.v1.GapR\x05onGap\x12\x1b\n" +
-	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xaf\x05\n" +
+	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xdd\x05\n" +
 	"\x06Source\x12\x14\n" +
 	"\x05files\x18\x01 \x03(\tR\x05files\x12\x14\n" +
 	"\x05stdin\x18\x02 \x01(\bR\x05stdin\x12\x18\n" +
@@ -2337,9 +2403,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\frecord_start\x18\x0f \x01(\tR\vrecordStart\x12\x19\n" +
 	"\ball_text\x18\x14 \x01(\bR\aallText\x12\x1a\n" +
 	"\bfilename\x18\x1e \x01(\bR\bfilename\x12#\n" +
-	"\rignore_errors\x18\x1f \x01(\bR\fignoreErrorsB\x13\n" +
+	"\rignore_errors\x18\x1f \x01(\bR\fignoreErrors\x12,\n" +
+	"\x05lists\x18( \x03(\v2\x16.millrace.v1.ValueListR\x05listsB\x13\n" +
 	"\x11_max_record_bytesB\x14\n" +
-	"\x12_hive_partitioning\"\xa5\x01\n" +
+	"\x12_hive_partitioning\"#\n" +
+	"\tValueList\x12\x16\n" +
+	"\x06values\x18\x01 \x03(\tR\x06values\"\xa5\x01\n" +
 	"\x05Kafka\x12\x18\n" +
 	"\abrokers\x18\x01 \x03(\tR\abrokers\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x14\n" +
@@ -2419,13 +2488,15 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06format\x18\v \x01(\x0e2\x19.millrace.v1.PythonFormatR\x06format\x1a7\n" +
 	"\tArgsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb5\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd2\x02\n" +
 	"\x0eCommandOptions\x126\n" +
 	"\finput_format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\vinputFormat\x128\n" +
 	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\foutputFormat\x12\x17\n" +
 	"\aok_exit\x18\x03 \x03(\rR\x06okExit\x12\x14\n" +
 	"\x05shell\x18\x04 \x01(\bR\x05shell\x12\x12\n" +
-	"\x04warm\x18\x05 \x01(\bR\x04warm\x126\n" +
+	"\x04warm\x18\x05 \x01(\bR\x04warm\x12\x1b\n" +
+	"\teach_line\x18\n" +
+	" \x01(\bR\beachLine\x126\n" +
 	"\x03env\x18\x06 \x03(\v2$.millrace.v1.CommandOptions.EnvEntryR\x03env\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -2524,7 +2595,7 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_millrace_v1_job_proto_goTypes = []any{
 	(Gap)(0),                    // 0: millrace.v1.Gap
 	(Results)(0),                // 1: millrace.v1.Results
@@ -2536,76 +2607,78 @@ var file_millrace_v1_job_proto_goTypes = []any{
 	(*JobSpec)(nil),             // 7: millrace.v1.JobSpec
 	(*Follow)(nil),              // 8: millrace.v1.Follow
 	(*Source)(nil),              // 9: millrace.v1.Source
-	(*Kafka)(nil),               // 10: millrace.v1.Kafka
-	(*IntegerRange)(nil),        // 11: millrace.v1.IntegerRange
-	(*Csv)(nil),                 // 12: millrace.v1.Csv
-	(*Stage)(nil),               // 13: millrace.v1.Stage
-	(*Repeat)(nil),              // 14: millrace.v1.Repeat
-	(*PythonOptions)(nil),       // 15: millrace.v1.PythonOptions
-	(*CommandOptions)(nil),      // 16: millrace.v1.CommandOptions
-	(*Sink)(nil),                // 17: millrace.v1.Sink
-	(*ParquetOptions)(nil),      // 18: millrace.v1.ParquetOptions
-	(*Webhook)(nil),             // 19: millrace.v1.Webhook
-	(*PostgresSink)(nil),        // 20: millrace.v1.PostgresSink
-	(*FileSink)(nil),            // 21: millrace.v1.FileSink
-	(*Batching)(nil),            // 22: millrace.v1.Batching
-	(*Limits)(nil),              // 23: millrace.v1.Limits
-	nil,                         // 24: millrace.v1.JobSpec.LabelsEntry
-	nil,                         // 25: millrace.v1.JobSpec.TablesEntry
-	nil,                         // 26: millrace.v1.JobSpec.TableOptionsEntry
-	nil,                         // 27: millrace.v1.PythonOptions.ArgsEntry
-	nil,                         // 28: millrace.v1.CommandOptions.EnvEntry
-	(*durationpb.Duration)(nil), // 29: google.protobuf.Duration
+	(*ValueList)(nil),           // 10: millrace.v1.ValueList
+	(*Kafka)(nil),               // 11: millrace.v1.Kafka
+	(*IntegerRange)(nil),        // 12: millrace.v1.IntegerRange
+	(*Csv)(nil),                 // 13: millrace.v1.Csv
+	(*Stage)(nil),               // 14: millrace.v1.Stage
+	(*Repeat)(nil),              // 15: millrace.v1.Repeat
+	(*PythonOptions)(nil),       // 16: millrace.v1.PythonOptions
+	(*CommandOptions)(nil),      // 17: millrace.v1.CommandOptions
+	(*Sink)(nil),                // 18: millrace.v1.Sink
+	(*ParquetOptions)(nil),      // 19: millrace.v1.ParquetOptions
+	(*Webhook)(nil),             // 20: millrace.v1.Webhook
+	(*PostgresSink)(nil),        // 21: millrace.v1.PostgresSink
+	(*FileSink)(nil),            // 22: millrace.v1.FileSink
+	(*Batching)(nil),            // 23: millrace.v1.Batching
+	(*Limits)(nil),              // 24: millrace.v1.Limits
+	nil,                         // 25: millrace.v1.JobSpec.LabelsEntry
+	nil,                         // 26: millrace.v1.JobSpec.TablesEntry
+	nil,                         // 27: millrace.v1.JobSpec.TableOptionsEntry
+	nil,                         // 28: millrace.v1.PythonOptions.ArgsEntry
+	nil,                         // 29: millrace.v1.CommandOptions.EnvEntry
+	(*durationpb.Duration)(nil), // 30: google.protobuf.Duration
 }
 var file_millrace_v1_job_proto_depIdxs = []int32{
 	9,  // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
-	13, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
-	17, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
-	22, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	29, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
-	23, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
-	24, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
+	14, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
+	18, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
+	23, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
+	30, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	24, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
+	25, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
 	8,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
-	25, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
-	26, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
-	29, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	29, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	29, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	26, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
+	27, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
+	30, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	30, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	30, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
 	1,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
 	0,  // 14: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
-	11, // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
+	12, // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
 	2,  // 16: millrace.v1.Source.format:type_name -> millrace.v1.Format
 	3,  // 17: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
-	12, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
-	10, // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
-	14, // 20: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
-	5,  // 21: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
-	16, // 22: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
-	15, // 23: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	13, // 24: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
-	27, // 25: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
-	4,  // 26: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
-	2,  // 27: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
-	2,  // 28: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	28, // 29: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	21, // 30: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
-	2,  // 31: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	10, // 32: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	20, // 33: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	19, // 34: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	18, // 35: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
-	6,  // 36: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
-	29, // 37: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	29, // 38: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	29, // 39: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	29, // 40: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	29, // 41: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	9,  // 42: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	43, // [43:43] is the sub-list for method output_type
-	43, // [43:43] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	13, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
+	11, // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
+	10, // 20: millrace.v1.Source.lists:type_name -> millrace.v1.ValueList
+	15, // 21: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
+	5,  // 22: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
+	17, // 23: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
+	16, // 24: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
+	14, // 25: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
+	28, // 26: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
+	4,  // 27: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
+	2,  // 28: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
+	2,  // 29: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
+	29, // 30: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	22, // 31: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	2,  // 32: millrace.v1.Sink.format:type_name -> millrace.v1.Format
+	11, // 33: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	21, // 34: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	20, // 35: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	19, // 36: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
+	6,  // 37: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
+	30, // 38: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	30, // 39: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	30, // 40: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	30, // 41: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	30, // 42: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	9,  // 43: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	44, // [44:44] is the sub-list for method output_type
+	44, // [44:44] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }
@@ -2615,8 +2688,8 @@ func file_millrace_v1_job_proto_init() {
 	}
 	file_millrace_v1_job_proto_msgTypes[0].OneofWrappers = []any{}
 	file_millrace_v1_job_proto_msgTypes[2].OneofWrappers = []any{}
-	file_millrace_v1_job_proto_msgTypes[5].OneofWrappers = []any{}
-	file_millrace_v1_job_proto_msgTypes[6].OneofWrappers = []any{
+	file_millrace_v1_job_proto_msgTypes[6].OneofWrappers = []any{}
+	file_millrace_v1_job_proto_msgTypes[7].OneofWrappers = []any{
 		(*Stage_Sql)(nil),
 		(*Stage_Command)(nil),
 		(*Stage_Function)(nil),
@@ -2629,7 +2702,7 @@ func file_millrace_v1_job_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_proto_rawDesc), len(file_millrace_v1_job_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

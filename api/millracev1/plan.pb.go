@@ -2806,7 +2806,11 @@ type CommandStep struct {
 	// The program and its arguments.
 	Argv []string `protobuf:"bytes,1,rep,name=argv,proto3" json:"argv,omitempty"`
 	// How to run the program. Every format is set.
-	Options       *CommandOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
+	Options *CommandOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
+	// The program runs once for each record or file. The worker replaces the placeholders in `argv`.
+	Each bool `protobuf:"varint,10,opt,name=each,proto3" json:"each,omitempty"`
+	// With `each`: the declared columns of CSV output, to recognize the header of each run.
+	Header        []string `protobuf:"bytes,11,rep,name=header,proto3" json:"header,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2851,6 +2855,20 @@ func (x *CommandStep) GetArgv() []string {
 func (x *CommandStep) GetOptions() *CommandOptions {
 	if x != nil {
 		return x.Options
+	}
+	return nil
+}
+
+func (x *CommandStep) GetEach() bool {
+	if x != nil {
+		return x.Each
+	}
+	return false
+}
+
+func (x *CommandStep) GetHeader() []string {
+	if x != nil {
+		return x.Header
 	}
 	return nil
 }
@@ -3422,10 +3440,13 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x05files\x18\x03 \x01(\v2\x11.millrace.v1.PlanR\x05files\x12-\n" +
 	"\acolumns\x18\x04 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x1b\n" +
 	"\tof_stages\x18\x05 \x01(\bR\bofStages\x12\x18\n" +
-	"\areloads\x18\x06 \x01(\bR\areloads\"X\n" +
+	"\areloads\x18\x06 \x01(\bR\areloads\"\x84\x01\n" +
 	"\vCommandStep\x12\x12\n" +
 	"\x04argv\x18\x01 \x03(\tR\x04argv\x125\n" +
-	"\aoptions\x18\x02 \x01(\v2\x1b.millrace.v1.CommandOptionsR\aoptions\"T\n" +
+	"\aoptions\x18\x02 \x01(\v2\x1b.millrace.v1.CommandOptionsR\aoptions\x12\x12\n" +
+	"\x04each\x18\n" +
+	" \x01(\bR\x04each\x12\x16\n" +
+	"\x06header\x18\v \x03(\tR\x06header\"T\n" +
 	"\fFunctionStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
 	"\x05phase\x18\x02 \x01(\x0e2\x1a.millrace.v1.FunctionPhaseR\x05phase\"\xa1\x01\n" +

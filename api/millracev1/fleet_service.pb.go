@@ -259,7 +259,9 @@ type Worker struct {
 	// Attempts failed since the worker first attached.
 	Failed int64 `protobuf:"varint,21,opt,name=failed,proto3" json:"failed,omitempty"`
 	// How often the worker's process has crashed, and was restarted by its supervisor.
-	Crashes       uint32 `protobuf:"varint,22,opt,name=crashes,proto3" json:"crashes,omitempty"`
+	Crashes uint32 `protobuf:"varint,22,opt,name=crashes,proto3" json:"crashes,omitempty"`
+	// The number of the worker's GPUs.
+	Gpus          uint32 `protobuf:"varint,23,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -430,6 +432,13 @@ func (x *Worker) GetFailed() int64 {
 func (x *Worker) GetCrashes() uint32 {
 	if x != nil {
 		return x.Crashes
+	}
+	return 0
+}
+
+func (x *Worker) GetGpus() uint32 {
+	if x != nil {
+		return x.Gpus
 	}
 	return 0
 }
@@ -1331,7 +1340,7 @@ var File_millrace_v1_fleet_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8d\x06\n" +
+	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa1\x06\n" +
 	"\x06Worker\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x18.millrace.v1.WorkerStateR\x05state\x12\x16\n" +
@@ -1356,7 +1365,8 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x05heard\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\x05heard\x12\x12\n" +
 	"\x04done\x18\x14 \x01(\x03R\x04done\x12\x16\n" +
 	"\x06failed\x18\x15 \x01(\x03R\x06failed\x12\x18\n" +
-	"\acrashes\x18\x16 \x01(\rR\acrashes\x1a9\n" +
+	"\acrashes\x18\x16 \x01(\rR\acrashes\x12\x12\n" +
+	"\x04gpus\x18\x17 \x01(\rR\x04gpus\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"5\n" +

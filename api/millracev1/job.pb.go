@@ -1352,6 +1352,13 @@ type Stage struct {
 	Columns string `protobuf:"bytes,9,opt,name=columns,proto3" json:"columns,omitempty"`
 	// Options for `python`.
 	PythonOptions *PythonOptions `protobuf:"bytes,10,opt,name=python_options,json=pythonOptions,proto3" json:"python_options,omitempty"`
+	// The cores of each process: it takes this many slots, and its libraries use this many threads.
+	// Default: 1.
+	Cpus uint32 `protobuf:"varint,20,opt,name=cpus,proto3" json:"cpus,omitempty"`
+	// The GPUs of each process: a whole number, or a share of one GPU such as 0.5.
+	Gpus float64 `protobuf:"fixed64,21,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	// Run this program or function only on workers that have all these labels.
+	Labels        map[string]string `protobuf:"bytes,22,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1480,6 +1487,27 @@ func (x *Stage) GetPythonOptions() *PythonOptions {
 	return nil
 }
 
+func (x *Stage) GetCpus() uint32 {
+	if x != nil {
+		return x.Cpus
+	}
+	return 0
+}
+
+func (x *Stage) GetGpus() float64 {
+	if x != nil {
+		return x.Gpus
+	}
+	return 0
+}
+
+func (x *Stage) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
 type isStage_Processor interface {
 	isStage_Processor()
 }
@@ -1602,7 +1630,11 @@ type PythonOptions struct {
 	// as 5 or [1, 2], is parsed; any other value is a str.
 	Args map[string]string `protobuf:"bytes,10,rep,name=args,proto3" json:"args,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// With `batches`: the type of the function's argument.
-	Format        PythonFormat `protobuf:"varint,11,opt,name=format,proto3,enum=millrace.v1.PythonFormat" json:"format,omitempty"`
+	Format PythonFormat `protobuf:"varint,11,opt,name=format,proto3,enum=millrace.v1.PythonFormat" json:"format,omitempty"`
+	// Extra environment variables.
+	Env map[string]string `protobuf:"bytes,20,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The Python environment, by the name that workers give it with --python-env.
+	Environment   string `protobuf:"bytes,21,opt,name=environment,proto3" json:"environment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1684,6 +1716,20 @@ func (x *PythonOptions) GetFormat() PythonFormat {
 		return x.Format
 	}
 	return PythonFormat_PYTHON_FORMAT_UNSPECIFIED
+}
+
+func (x *PythonOptions) GetEnv() map[string]string {
+	if x != nil {
+		return x.Env
+	}
+	return nil
+}
+
+func (x *PythonOptions) GetEnvironment() string {
+	if x != nil {
+		return x.Environment
+	}
+	return ""
 }
 
 // How to run a program.
@@ -2261,7 +2307,9 @@ type Limits struct {
 	// 0; no limit in a stream.
 	MaxBad string `protobuf:"bytes,5,opt,name=max_bad,json=maxBad,proto3" json:"max_bad,omitempty"`
 	// How many attempts may fail in the whole job. Default: no limit.
-	RetryBudget   uint64 `protobuf:"varint,6,opt,name=retry_budget,json=retryBudget,proto3" json:"retry_budget,omitempty"`
+	RetryBudget uint64 `protobuf:"varint,6,opt,name=retry_budget,json=retryBudget,proto3" json:"retry_budget,omitempty"`
+	// The most calls or runs in the whole job, such as 100/s, 3000/m or 500/h. Default: no limit.
+	Rate          string `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2336,6 +2384,13 @@ func (x *Limits) GetRetryBudget() uint64 {
 		return x.RetryBudget
 	}
 	return 0
+}
+
+func (x *Limits) GetRate() string {
+	if x != nil {
+		return x.Rate
+	}
+	return ""
 }
 
 var File_millrace_v1_job_proto protoreflect.FileDescriptor
@@ -2457,7 +2512,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
 	"_thousandsB\x0f\n" +
 	"\r_null_paddingB\x11\n" +
-	"\x0f_check_comments\"\xab\x03\n" +
+	"\x0f_check_comments\"\xc6\x04\n" +
 	"\x05Stage\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x03sql\x18\x02 \x01(\tH\x00R\x03sql\x12\x1a\n" +
@@ -2470,13 +2525,19 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x0fcommand_options\x18\a \x01(\v2\x1b.millrace.v1.CommandOptionsR\x0ecommandOptions\x12\x18\n" +
 	"\acolumns\x18\t \x01(\tR\acolumns\x12A\n" +
 	"\x0epython_options\x18\n" +
-	" \x01(\v2\x1a.millrace.v1.PythonOptionsR\rpythonOptionsB\v\n" +
+	" \x01(\v2\x1a.millrace.v1.PythonOptionsR\rpythonOptions\x12\x12\n" +
+	"\x04cpus\x18\x14 \x01(\rR\x04cpus\x12\x12\n" +
+	"\x04gpus\x18\x15 \x01(\x01R\x04gpus\x126\n" +
+	"\x06labels\x18\x16 \x03(\v2\x1e.millrace.v1.Stage.LabelsEntryR\x06labels\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
 	"\tprocessor\"i\n" +
 	"\x06Repeat\x12*\n" +
 	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageR\x06stages\x12\x14\n" +
 	"\x05until\x18\x02 \x01(\tR\x05until\x12\x1d\n" +
 	"\n" +
-	"max_rounds\x18\x03 \x01(\rR\tmaxRounds\"\xb7\x02\n" +
+	"max_rounds\x18\x03 \x01(\rR\tmaxRounds\"\xc8\x03\n" +
 	"\rPythonOptions\x12\x16\n" +
 	"\x06module\x18\x01 \x01(\tR\x06module\x12 \n" +
 	"\vinterpreter\x18\x02 \x01(\tR\vinterpreter\x12\x18\n" +
@@ -2485,8 +2546,13 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\athreads\x18\x05 \x01(\bR\athreads\x128\n" +
 	"\x04args\x18\n" +
 	" \x03(\v2$.millrace.v1.PythonOptions.ArgsEntryR\x04args\x121\n" +
-	"\x06format\x18\v \x01(\x0e2\x19.millrace.v1.PythonFormatR\x06format\x1a7\n" +
+	"\x06format\x18\v \x01(\x0e2\x19.millrace.v1.PythonFormatR\x06format\x125\n" +
+	"\x03env\x18\x14 \x03(\v2#.millrace.v1.PythonOptions.EnvEntryR\x03env\x12 \n" +
+	"\venvironment\x18\x15 \x01(\tR\venvironment\x1a7\n" +
 	"\tArgsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a6\n" +
+	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd2\x02\n" +
 	"\x0eCommandOptions\x126\n" +
@@ -2534,14 +2600,15 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05files\x18\x04 \x01(\rR\x05files\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x05 \x01(\rR\n" +
-	"partitions\"\x87\x02\n" +
+	"partitions\"\x9b\x02\n" +
 	"\x06Limits\x12 \n" +
 	"\vconcurrency\x18\x01 \x01(\rR\vconcurrency\x125\n" +
 	"\bdeadline\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bdeadline\x12>\n" +
 	"\rbatch_timeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\fbatchTimeout\x12(\n" +
 	"\x10max_memory_bytes\x18\x04 \x01(\x03R\x0emaxMemoryBytes\x12\x17\n" +
 	"\amax_bad\x18\x05 \x01(\tR\x06maxBad\x12!\n" +
-	"\fretry_budget\x18\x06 \x01(\x04R\vretryBudget*6\n" +
+	"\fretry_budget\x18\x06 \x01(\x04R\vretryBudget\x12\x12\n" +
+	"\x04rate\x18\a \x01(\tR\x04rate*6\n" +
 	"\x03Gap\x12\x13\n" +
 	"\x0fGAP_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bGAP_FAIL\x10\x01\x12\f\n" +
@@ -2595,7 +2662,7 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_millrace_v1_job_proto_goTypes = []any{
 	(Gap)(0),                    // 0: millrace.v1.Gap
 	(Results)(0),                // 1: millrace.v1.Results
@@ -2625,24 +2692,26 @@ var file_millrace_v1_job_proto_goTypes = []any{
 	nil,                         // 25: millrace.v1.JobSpec.LabelsEntry
 	nil,                         // 26: millrace.v1.JobSpec.TablesEntry
 	nil,                         // 27: millrace.v1.JobSpec.TableOptionsEntry
-	nil,                         // 28: millrace.v1.PythonOptions.ArgsEntry
-	nil,                         // 29: millrace.v1.CommandOptions.EnvEntry
-	(*durationpb.Duration)(nil), // 30: google.protobuf.Duration
+	nil,                         // 28: millrace.v1.Stage.LabelsEntry
+	nil,                         // 29: millrace.v1.PythonOptions.ArgsEntry
+	nil,                         // 30: millrace.v1.PythonOptions.EnvEntry
+	nil,                         // 31: millrace.v1.CommandOptions.EnvEntry
+	(*durationpb.Duration)(nil), // 32: google.protobuf.Duration
 }
 var file_millrace_v1_job_proto_depIdxs = []int32{
 	9,  // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
 	14, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
 	18, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
 	23, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	30, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	32, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
 	24, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
 	25, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
 	8,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
 	26, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
 	27, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
-	30, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	30, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	30, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	32, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	32, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	32, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
 	1,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
 	0,  // 14: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
 	12, // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
@@ -2655,30 +2724,32 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	5,  // 22: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
 	17, // 23: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
 	16, // 24: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	14, // 25: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
-	28, // 26: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
-	4,  // 27: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
-	2,  // 28: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
-	2,  // 29: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	29, // 30: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	22, // 31: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
-	2,  // 32: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	11, // 33: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	21, // 34: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	20, // 35: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	19, // 36: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
-	6,  // 37: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
-	30, // 38: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	30, // 39: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	30, // 40: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	30, // 41: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	30, // 42: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	9,  // 43: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	44, // [44:44] is the sub-list for method output_type
-	44, // [44:44] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	28, // 25: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
+	14, // 26: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
+	29, // 27: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
+	4,  // 28: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
+	30, // 29: millrace.v1.PythonOptions.env:type_name -> millrace.v1.PythonOptions.EnvEntry
+	2,  // 30: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
+	2,  // 31: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
+	31, // 32: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	22, // 33: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	2,  // 34: millrace.v1.Sink.format:type_name -> millrace.v1.Format
+	11, // 35: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	21, // 36: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	20, // 37: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	19, // 38: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
+	6,  // 39: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
+	32, // 40: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	32, // 41: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	32, // 42: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	32, // 43: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	32, // 44: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	9,  // 45: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	46, // [46:46] is the sub-list for method output_type
+	46, // [46:46] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }
@@ -2702,7 +2773,7 @@ func file_millrace_v1_job_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_proto_rawDesc), len(file_millrace_v1_job_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   23,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

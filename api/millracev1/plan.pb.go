@@ -1763,7 +1763,9 @@ type Step struct {
 	//	*Step_Repeat
 	Processor isStep_Processor `protobuf_oneof:"processor"`
 	// The small tables beside the input of a program or a function.
-	Tables        []*Table `protobuf:"bytes,30,rep,name=tables,proto3" json:"tables,omitempty"`
+	Tables []*Table `protobuf:"bytes,30,rep,name=tables,proto3" json:"tables,omitempty"`
+	// What a program or a function needs. Absent if its stage of the job asks for nothing.
+	Needs         *Needs `protobuf:"bytes,31,opt,name=needs,proto3" json:"needs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1920,6 +1922,13 @@ func (x *Step) GetTables() []*Table {
 	return nil
 }
 
+func (x *Step) GetNeeds() *Needs {
+	if x != nil {
+		return x.Needs
+	}
+	return nil
+}
+
 type isStep_Processor interface {
 	isStep_Processor()
 }
@@ -2008,6 +2017,70 @@ func (*Step_Replan) isStep_Processor() {}
 
 func (*Step_Repeat) isStep_Processor() {}
 
+// Needs are the resources of one step. A lease gets the sum over its steps.
+type Needs struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in Stage.
+	Cpus uint32 `protobuf:"varint,1,opt,name=cpus,proto3" json:"cpus,omitempty"`
+	// Thousandths of a GPU. More than one GPU is a multiple of 1,000.
+	MilliGpus uint32 `protobuf:"varint,2,opt,name=milli_gpus,json=milliGpus,proto3" json:"milli_gpus,omitempty"`
+	// As in Stage.
+	Labels        map[string]string `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Needs) Reset() {
+	*x = Needs{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Needs) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Needs) ProtoMessage() {}
+
+func (x *Needs) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Needs.ProtoReflect.Descriptor instead.
+func (*Needs) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *Needs) GetCpus() uint32 {
+	if x != nil {
+		return x.Cpus
+	}
+	return 0
+}
+
+func (x *Needs) GetMilliGpus() uint32 {
+	if x != nil {
+		return x.MilliGpus
+	}
+	return 0
+}
+
+func (x *Needs) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
 // ReplanStep plans a job again with the size of its stage's input, if that is large.
 type ReplanStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2029,7 +2102,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2041,7 +2114,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2054,7 +2127,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -2123,7 +2196,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2135,7 +2208,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2148,7 +2221,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -2233,7 +2306,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2245,7 +2318,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2258,7 +2331,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -2346,7 +2419,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2358,7 +2431,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2371,7 +2444,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Window) GetStart() string {
@@ -2407,7 +2480,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2419,7 +2492,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2432,7 +2505,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -2460,7 +2533,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2472,7 +2545,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2485,7 +2558,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -2529,7 +2602,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2541,7 +2614,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2554,7 +2627,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -2604,7 +2677,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2616,7 +2689,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2629,7 +2702,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -2730,7 +2803,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2742,7 +2815,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2755,7 +2828,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Table) GetName() string {
@@ -2817,7 +2890,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2829,7 +2902,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2842,7 +2915,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -2886,7 +2959,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2898,7 +2971,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2911,7 +2984,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -2946,7 +3019,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2958,7 +3031,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2971,7 +3044,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -3011,7 +3084,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3023,7 +3096,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3036,7 +3109,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
@@ -3055,7 +3128,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3067,7 +3140,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3080,7 +3153,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -3116,7 +3189,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3128,7 +3201,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3141,7 +3214,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -3168,7 +3241,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3180,7 +3253,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3193,7 +3266,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -3349,7 +3422,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
 	"\x06serial\x18\x06 \x01(\bR\x06serial\x12\x1f\n" +
 	"\vleast_bytes\x18\a \x01(\x03R\n" +
-	"leastBytes\"\x94\x05\n" +
+	"leastBytes\"\xbe\x05\n" +
 	"\x04Step\x12(\n" +
 	"\x03sql\x18\x01 \x01(\v2\x14.millrace.v1.SqlStepH\x00R\x03sql\x124\n" +
 	"\acommand\x18\x02 \x01(\v2\x18.millrace.v1.CommandStepH\x00R\acommand\x127\n" +
@@ -3364,8 +3437,17 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	" \x01(\v2\x15.millrace.v1.PairStepH\x00R\x04pair\x121\n" +
 	"\x06replan\x18\v \x01(\v2\x17.millrace.v1.ReplanStepH\x00R\x06replan\x121\n" +
 	"\x06repeat\x18\f \x01(\v2\x17.millrace.v1.RepeatStepH\x00R\x06repeat\x12*\n" +
-	"\x06tables\x18\x1e \x03(\v2\x12.millrace.v1.TableR\x06tablesB\v\n" +
-	"\tprocessor\"\xbc\x01\n" +
+	"\x06tables\x18\x1e \x03(\v2\x12.millrace.v1.TableR\x06tables\x12(\n" +
+	"\x05needs\x18\x1f \x01(\v2\x12.millrace.v1.NeedsR\x05needsB\v\n" +
+	"\tprocessor\"\xad\x01\n" +
+	"\x05Needs\x12\x12\n" +
+	"\x04cpus\x18\x01 \x01(\rR\x04cpus\x12\x1d\n" +
+	"\n" +
+	"milli_gpus\x18\x02 \x01(\rR\tmilliGpus\x126\n" +
+	"\x06labels\x18\x03 \x03(\v2\x1e.millrace.v1.Needs.LabelsEntryR\x06labels\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbc\x01\n" +
 	"\n" +
 	"ReplanStep\x12\x14\n" +
 	"\x05stage\x18\x01 \x01(\rR\x05stage\x12\x1a\n" +
@@ -3526,7 +3608,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
 	(ReadMode)(0),          // 1: millrace.v1.ReadMode
@@ -3547,99 +3629,103 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(*Read)(nil),           // 16: millrace.v1.Read
 	(*Cut)(nil),            // 17: millrace.v1.Cut
 	(*Step)(nil),           // 18: millrace.v1.Step
-	(*ReplanStep)(nil),     // 19: millrace.v1.ReplanStep
-	(*RepeatStep)(nil),     // 20: millrace.v1.RepeatStep
-	(*StreamStep)(nil),     // 21: millrace.v1.StreamStep
-	(*Window)(nil),         // 22: millrace.v1.Window
-	(*CommitStep)(nil),     // 23: millrace.v1.CommitStep
-	(*OutputFile)(nil),     // 24: millrace.v1.OutputFile
-	(*CommitList)(nil),     // 25: millrace.v1.CommitList
-	(*SqlStep)(nil),        // 26: millrace.v1.SqlStep
-	(*Table)(nil),          // 27: millrace.v1.Table
-	(*CommandStep)(nil),    // 28: millrace.v1.CommandStep
-	(*FunctionStep)(nil),   // 29: millrace.v1.FunctionStep
-	(*PythonStep)(nil),     // 30: millrace.v1.PythonStep
-	(*UniteStep)(nil),      // 31: millrace.v1.UniteStep
-	(*ReadStep)(nil),       // 32: millrace.v1.ReadStep
-	(*PairStep)(nil),       // 33: millrace.v1.PairStep
-	(*EncodeStep)(nil),     // 34: millrace.v1.EncodeStep
-	nil,                    // 35: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 36: millrace.v1.Format
-	(*Csv)(nil),            // 37: millrace.v1.Csv
-	(Compression)(0),       // 38: millrace.v1.Compression
-	(*Source)(nil),         // 39: millrace.v1.Source
-	(*CommandOptions)(nil), // 40: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 41: millrace.v1.PythonOptions
-	(*ParquetOptions)(nil), // 42: millrace.v1.ParquetOptions
+	(*Needs)(nil),          // 19: millrace.v1.Needs
+	(*ReplanStep)(nil),     // 20: millrace.v1.ReplanStep
+	(*RepeatStep)(nil),     // 21: millrace.v1.RepeatStep
+	(*StreamStep)(nil),     // 22: millrace.v1.StreamStep
+	(*Window)(nil),         // 23: millrace.v1.Window
+	(*CommitStep)(nil),     // 24: millrace.v1.CommitStep
+	(*OutputFile)(nil),     // 25: millrace.v1.OutputFile
+	(*CommitList)(nil),     // 26: millrace.v1.CommitList
+	(*SqlStep)(nil),        // 27: millrace.v1.SqlStep
+	(*Table)(nil),          // 28: millrace.v1.Table
+	(*CommandStep)(nil),    // 29: millrace.v1.CommandStep
+	(*FunctionStep)(nil),   // 30: millrace.v1.FunctionStep
+	(*PythonStep)(nil),     // 31: millrace.v1.PythonStep
+	(*UniteStep)(nil),      // 32: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 33: millrace.v1.ReadStep
+	(*PairStep)(nil),       // 34: millrace.v1.PairStep
+	(*EncodeStep)(nil),     // 35: millrace.v1.EncodeStep
+	nil,                    // 36: millrace.v1.Needs.LabelsEntry
+	nil,                    // 37: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 38: millrace.v1.Format
+	(*Csv)(nil),            // 39: millrace.v1.Csv
+	(Compression)(0),       // 40: millrace.v1.Compression
+	(*Source)(nil),         // 41: millrace.v1.Source
+	(*CommandOptions)(nil), // 42: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 43: millrace.v1.PythonOptions
+	(*ParquetOptions)(nil), // 44: millrace.v1.ParquetOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
 	13, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	36, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	37, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	38, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	39, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
 	10, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
 	10, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	36, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	38, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
 	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
 	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
-	27, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
+	28, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
 	15, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
 	13, // 11: millrace.v1.Plan.original:type_name -> millrace.v1.StagePlan
 	0,  // 12: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
 	0,  // 13: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	38, // 14: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	40, // 14: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	18, // 15: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
 	2,  // 16: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
 	17, // 17: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
 	18, // 18: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
 	3,  // 19: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	36, // 20: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	38, // 20: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	16, // 21: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
 	15, // 22: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
 	14, // 23: millrace.v1.StagePlan.calls:type_name -> millrace.v1.Calls
-	27, // 24: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	28, // 24: millrace.v1.Scan.table:type_name -> millrace.v1.Table
 	1,  // 25: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
 	4,  // 26: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	26, // 27: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	28, // 28: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	29, // 29: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	34, // 30: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	30, // 31: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	23, // 32: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	21, // 33: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	31, // 34: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	32, // 35: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	33, // 36: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
-	19, // 37: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
-	20, // 38: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
-	27, // 39: millrace.v1.Step.tables:type_name -> millrace.v1.Table
-	18, // 40: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	18, // 41: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	18, // 42: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	18, // 43: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 44: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	22, // 45: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	35, // 46: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 47: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	24, // 48: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 49: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 50: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	27, // 51: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	39, // 52: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	7,  // 53: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	10, // 54: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	40, // 55: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 56: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	41, // 57: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 58: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 59: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	36, // 60: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	42, // 61: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	62, // [62:62] is the sub-list for method output_type
-	62, // [62:62] is the sub-list for method input_type
-	62, // [62:62] is the sub-list for extension type_name
-	62, // [62:62] is the sub-list for extension extendee
-	0,  // [0:62] is the sub-list for field type_name
+	27, // 27: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	29, // 28: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	30, // 29: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	35, // 30: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	31, // 31: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	24, // 32: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	22, // 33: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	32, // 34: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	33, // 35: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	34, // 36: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	20, // 37: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
+	21, // 38: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
+	28, // 39: millrace.v1.Step.tables:type_name -> millrace.v1.Table
+	19, // 40: millrace.v1.Step.needs:type_name -> millrace.v1.Needs
+	36, // 41: millrace.v1.Needs.labels:type_name -> millrace.v1.Needs.LabelsEntry
+	18, // 42: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	18, // 43: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	18, // 44: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	18, // 45: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 46: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	23, // 47: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	37, // 48: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 49: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	25, // 50: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 51: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 52: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	28, // 53: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	41, // 54: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	7,  // 55: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	10, // 56: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	42, // 57: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 58: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	43, // 59: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 60: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 61: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	38, // 62: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	44, // 63: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	64, // [64:64] is the sub-list for method output_type
+	64, // [64:64] is the sub-list for method input_type
+	64, // [64:64] is the sub-list for extension type_name
+	64, // [64:64] is the sub-list for extension extendee
+	0,  // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -3664,14 +3750,14 @@ func file_millrace_v1_plan_proto_init() {
 		(*Step_Replan)(nil),
 		(*Step_Repeat)(nil),
 	}
-	file_millrace_v1_plan_proto_msgTypes[14].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   29,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

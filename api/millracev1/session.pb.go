@@ -218,7 +218,10 @@ type SessionRequest struct {
 	// pieces, in consecutive messages that have no other fields. It may have 64 MiB.
 	Piece []byte `protobuf:"bytes,6,opt,name=piece,proto3" json:"piece,omitempty"`
 	// This piece completes the request.
-	LastPiece     bool `protobuf:"varint,7,opt,name=last_piece,json=lastPiece,proto3" json:"last_piece,omitempty"`
+	LastPiece bool `protobuf:"varint,7,opt,name=last_piece,json=lastPiece,proto3" json:"last_piece,omitempty"`
+	// The calls that wait for their job's rate. An entry replaces the job's unanswered one, and is
+	// ignored unless the worker has a lease of the job.
+	Permits       []*Permits `protobuf:"bytes,8,rep,name=permits,proto3" json:"permits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -302,6 +305,68 @@ func (x *SessionRequest) GetLastPiece() bool {
 	return false
 }
 
+func (x *SessionRequest) GetPermits() []*Permits {
+	if x != nil {
+		return x.Permits
+	}
+	return nil
+}
+
+// Permits is a number of calls under a job's rate.
+type Permits struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The job's number.
+	Job uint64 `protobuf:"varint,1,opt,name=job,proto3" json:"job,omitempty"`
+	// The number of calls.
+	Calls         uint32 `protobuf:"varint,2,opt,name=calls,proto3" json:"calls,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Permits) Reset() {
+	*x = Permits{}
+	mi := &file_millrace_v1_session_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Permits) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Permits) ProtoMessage() {}
+
+func (x *Permits) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Permits.ProtoReflect.Descriptor instead.
+func (*Permits) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Permits) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
+func (x *Permits) GetCalls() uint32 {
+	if x != nil {
+		return x.Calls
+	}
+	return 0
+}
+
 // Attach introduces a worker, and lists the leases that it still holds.
 type Attach struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -342,14 +407,16 @@ type Attach struct {
 	// new process only after the previous one has crashed.
 	Supervisor uint64 `protobuf:"fixed64,16,opt,name=supervisor,proto3" json:"supervisor,omitempty"`
 	// The last crash under this supervisor; absent before the first.
-	Crash         *Crash `protobuf:"bytes,17,opt,name=crash,proto3" json:"crash,omitempty"`
+	Crash *Crash `protobuf:"bytes,17,opt,name=crash,proto3" json:"crash,omitempty"`
+	// The number of the worker's GPUs; at most 64.
+	Gpus          uint32 `protobuf:"varint,18,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Attach) Reset() {
 	*x = Attach{}
-	mi := &file_millrace_v1_session_proto_msgTypes[1]
+	mi := &file_millrace_v1_session_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -361,7 +428,7 @@ func (x *Attach) String() string {
 func (*Attach) ProtoMessage() {}
 
 func (x *Attach) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[1]
+	mi := &file_millrace_v1_session_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -374,7 +441,7 @@ func (x *Attach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attach.ProtoReflect.Descriptor instead.
 func (*Attach) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{1}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Attach) GetWorker() string {
@@ -496,6 +563,13 @@ func (x *Attach) GetCrash() *Crash {
 	return nil
 }
 
+func (x *Attach) GetGpus() uint32 {
+	if x != nil {
+		return x.Gpus
+	}
+	return 0
+}
+
 // Crash describes how a worker's previous process ended.
 type Crash struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -512,7 +586,7 @@ type Crash struct {
 
 func (x *Crash) Reset() {
 	*x = Crash{}
-	mi := &file_millrace_v1_session_proto_msgTypes[2]
+	mi := &file_millrace_v1_session_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -524,7 +598,7 @@ func (x *Crash) String() string {
 func (*Crash) ProtoMessage() {}
 
 func (x *Crash) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[2]
+	mi := &file_millrace_v1_session_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -537,7 +611,7 @@ func (x *Crash) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Crash.ProtoReflect.Descriptor instead.
 func (*Crash) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Crash) GetCount() uint32 {
@@ -584,7 +658,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_millrace_v1_session_proto_msgTypes[3]
+	mi := &file_millrace_v1_session_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +670,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[3]
+	mi := &file_millrace_v1_session_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +683,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Fence) GetLog() uint64 {
@@ -664,7 +738,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_millrace_v1_session_proto_msgTypes[4]
+	mi := &file_millrace_v1_session_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -676,7 +750,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[4]
+	mi := &file_millrace_v1_session_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -689,7 +763,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Range) GetJob() uint64 {
@@ -734,14 +808,16 @@ type HeldLease struct {
 	// The lease's processor has started.
 	Started bool `protobuf:"varint,5,opt,name=started,proto3" json:"started,omitempty"`
 	// As in Lease.
-	Guest         bool `protobuf:"varint,6,opt,name=guest,proto3" json:"guest,omitempty"`
+	Guest bool `protobuf:"varint,6,opt,name=guest,proto3" json:"guest,omitempty"`
+	// As in Lease.
+	Gpus          uint64 `protobuf:"varint,10,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HeldLease) Reset() {
 	*x = HeldLease{}
-	mi := &file_millrace_v1_session_proto_msgTypes[5]
+	mi := &file_millrace_v1_session_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -753,7 +829,7 @@ func (x *HeldLease) String() string {
 func (*HeldLease) ProtoMessage() {}
 
 func (x *HeldLease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[5]
+	mi := &file_millrace_v1_session_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -766,7 +842,7 @@ func (x *HeldLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldLease.ProtoReflect.Descriptor instead.
 func (*HeldLease) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *HeldLease) GetFence() *Fence {
@@ -811,6 +887,13 @@ func (x *HeldLease) GetGuest() bool {
 	return false
 }
 
+func (x *HeldLease) GetGpus() uint64 {
+	if x != nil {
+		return x.Gpus
+	}
+	return 0
+}
+
 // Credit is flow control: the coordinator grants only as many leases as the worker asks for.
 type Credit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -825,7 +908,7 @@ type Credit struct {
 
 func (x *Credit) Reset() {
 	*x = Credit{}
-	mi := &file_millrace_v1_session_proto_msgTypes[6]
+	mi := &file_millrace_v1_session_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -837,7 +920,7 @@ func (x *Credit) String() string {
 func (*Credit) ProtoMessage() {}
 
 func (x *Credit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[6]
+	mi := &file_millrace_v1_session_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -850,7 +933,7 @@ func (x *Credit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Credit.ProtoReflect.Descriptor instead.
 func (*Credit) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Credit) GetLeases() uint32 {
@@ -880,7 +963,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_millrace_v1_session_proto_msgTypes[7]
+	mi := &file_millrace_v1_session_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -892,7 +975,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[7]
+	mi := &file_millrace_v1_session_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -905,7 +988,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Heartbeat) GetSequence() uint64 {
@@ -941,7 +1024,7 @@ type Progress struct {
 
 func (x *Progress) Reset() {
 	*x = Progress{}
-	mi := &file_millrace_v1_session_proto_msgTypes[8]
+	mi := &file_millrace_v1_session_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -953,7 +1036,7 @@ func (x *Progress) String() string {
 func (*Progress) ProtoMessage() {}
 
 func (x *Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[8]
+	mi := &file_millrace_v1_session_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -966,7 +1049,7 @@ func (x *Progress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Progress.ProtoReflect.Descriptor instead.
 func (*Progress) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Progress) GetFence() *Fence {
@@ -1048,7 +1131,7 @@ type Outcome struct {
 
 func (x *Outcome) Reset() {
 	*x = Outcome{}
-	mi := &file_millrace_v1_session_proto_msgTypes[9]
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1060,7 +1143,7 @@ func (x *Outcome) String() string {
 func (*Outcome) ProtoMessage() {}
 
 func (x *Outcome) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[9]
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1073,7 +1156,7 @@ func (x *Outcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcome.ProtoReflect.Descriptor instead.
 func (*Outcome) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Outcome) GetFence() *Fence {
@@ -1206,7 +1289,7 @@ type Stop struct {
 
 func (x *Stop) Reset() {
 	*x = Stop{}
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1218,7 +1301,7 @@ func (x *Stop) String() string {
 func (*Stop) ProtoMessage() {}
 
 func (x *Stop) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1231,7 +1314,7 @@ func (x *Stop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stop.ProtoReflect.Descriptor instead.
 func (*Stop) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Stop) GetAt() int64 {
@@ -1287,7 +1370,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1299,7 +1382,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1312,7 +1395,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Failure) GetMessage() string {
@@ -1388,7 +1471,7 @@ type Widening struct {
 
 func (x *Widening) Reset() {
 	*x = Widening{}
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1400,7 +1483,7 @@ func (x *Widening) String() string {
 func (*Widening) ProtoMessage() {}
 
 func (x *Widening) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1413,7 +1496,7 @@ func (x *Widening) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Widening.ProtoReflect.Descriptor instead.
 func (*Widening) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Widening) GetColumn() string {
@@ -1482,7 +1565,7 @@ type BadRecord struct {
 
 func (x *BadRecord) Reset() {
 	*x = BadRecord{}
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1494,7 +1577,7 @@ func (x *BadRecord) String() string {
 func (*BadRecord) ProtoMessage() {}
 
 func (x *BadRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1507,7 +1590,7 @@ func (x *BadRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadRecord.ProtoReflect.Descriptor instead.
 func (*BadRecord) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BadRecord) GetFile() string {
@@ -1570,7 +1653,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1582,7 +1665,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1595,7 +1678,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeadLetter) GetFile() string {
@@ -1720,7 +1803,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1732,7 +1815,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1745,7 +1828,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Counters) GetRecordsIn() int64 {
@@ -1824,7 +1907,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1836,7 +1919,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1849,7 +1932,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Output) GetKind() OutputKind {
@@ -1927,14 +2010,19 @@ type SessionResponse struct {
 	// and keeps their contexts and uncommitted output files until ended_jobs names them.
 	StoppedJobs []uint64 `protobuf:"varint,10,rep,packed,name=stopped_jobs,json=stoppedJobs,proto3" json:"stopped_jobs,omitempty"`
 	// A warning for the worker's log, such as that it is quarantined.
-	Warning       string `protobuf:"bytes,11,opt,name=warning,proto3" json:"warning,omitempty"`
+	Warning string `protobuf:"bytes,11,opt,name=warning,proto3" json:"warning,omitempty"`
+	// Answers to SessionRequest.permits: the calls that may start now. They may be more or fewer than
+	// the worker asked for.
+	Permits []*Permits `protobuf:"bytes,12,rep,name=permits,proto3" json:"permits,omitempty"`
+	// Stages that are done, without positions. The worker ends their processes.
+	EndedStages   []*Range `protobuf:"bytes,13,rep,name=ended_stages,json=endedStages,proto3" json:"ended_stages,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1946,7 +2034,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1959,7 +2047,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -2039,6 +2127,20 @@ func (x *SessionResponse) GetWarning() string {
 	return ""
 }
 
+func (x *SessionResponse) GetPermits() []*Permits {
+	if x != nil {
+		return x.Permits
+	}
+	return nil
+}
+
+func (x *SessionResponse) GetEndedStages() []*Range {
+	if x != nil {
+		return x.EndedStages
+	}
+	return nil
+}
+
 // Attached answers an attach.
 type Attached struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2071,7 +2173,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2083,7 +2185,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2096,7 +2198,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -2213,14 +2315,16 @@ type JobContext struct {
 	MayListFiles bool `protobuf:"varint,14,opt,name=may_list_files,json=mayListFiles,proto3" json:"may_list_files,omitempty"`
 	// The large fields of this context, as a JobContext. The fields of its spec replace the fields
 	// of `spec` one by one. It may have an overflow itself.
-	Overflow      *Overflow `protobuf:"bytes,15,opt,name=overflow,proto3" json:"overflow,omitempty"`
+	Overflow *Overflow `protobuf:"bytes,15,opt,name=overflow,proto3" json:"overflow,omitempty"`
+	// The job's owner. Programs of the same user share a cache folder.
+	User          string `protobuf:"bytes,16,opt,name=user,proto3" json:"user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2232,7 +2336,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2245,7 +2349,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2353,6 +2457,13 @@ func (x *JobContext) GetOverflow() *Overflow {
 	return nil
 }
 
+func (x *JobContext) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
 // Overflow names a store object that holds an encoded message. The fields that are set in the
 // object replace the fields of the message that names it.
 type Overflow struct {
@@ -2369,7 +2480,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2381,7 +2492,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2394,7 +2505,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2470,14 +2581,16 @@ type Lease struct {
 	// The lease takes no slot and no credit, and starts at once: see Calls.shared.
 	Guest bool `protobuf:"varint,22,opt,name=guest,proto3" json:"guest,omitempty"`
 	// The batch is one record whose calls have used up their retries. It gets one more call.
-	LastCall      bool `protobuf:"varint,23,opt,name=last_call,json=lastCall,proto3" json:"last_call,omitempty"`
+	LastCall bool `protobuf:"varint,23,opt,name=last_call,json=lastCall,proto3" json:"last_call,omitempty"`
+	// The GPUs of the lease's processes: bit n stands for the worker's GPU n.
+	Gpus          uint64 `protobuf:"varint,30,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2489,7 +2602,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2502,7 +2615,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2666,6 +2779,13 @@ func (x *Lease) GetLastCall() bool {
 	return false
 }
 
+func (x *Lease) GetGpus() uint64 {
+	if x != nil {
+		return x.Gpus
+	}
+	return 0
+}
+
 // Outputs is a list of outputs, in source order.
 type Outputs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2677,7 +2797,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2689,7 +2809,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2702,7 +2822,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2729,7 +2849,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2741,7 +2861,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2754,7 +2874,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2799,7 +2919,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_v1_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2811,7 +2931,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_v1_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2824,7 +2944,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2856,7 +2976,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_v1_session_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2868,7 +2988,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_v1_session_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2881,7 +3001,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2909,7 +3029,7 @@ var File_millrace_v1_session_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x19millrace/v1/session.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\"\x9d\x02\n" +
+	"\x19millrace/v1/session.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\"\xcd\x02\n" +
 	"\x0eSessionRequest\x12+\n" +
 	"\x06attach\x18\x01 \x01(\v2\x13.millrace.v1.AttachR\x06attach\x12+\n" +
 	"\x06credit\x18\x02 \x01(\v2\x13.millrace.v1.CreditR\x06credit\x120\n" +
@@ -2918,7 +3038,11 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05drain\x18\x05 \x01(\bR\x05drain\x12\x14\n" +
 	"\x05piece\x18\x06 \x01(\fR\x05piece\x12\x1d\n" +
 	"\n" +
-	"last_piece\x18\a \x01(\bR\tlastPiece\"\x82\x05\n" +
+	"last_piece\x18\a \x01(\bR\tlastPiece\x12.\n" +
+	"\apermits\x18\b \x03(\v2\x14.millrace.v1.PermitsR\apermits\"1\n" +
+	"\aPermits\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
+	"\x05calls\x18\x02 \x01(\rR\x05calls\"\x96\x05\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -2942,7 +3066,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\n" +
 	"supervisor\x18\x10 \x01(\x06R\n" +
 	"supervisor\x12(\n" +
-	"\x05crash\x18\x11 \x01(\v2\x12.millrace.v1.CrashR\x05crash\x1a9\n" +
+	"\x05crash\x18\x11 \x01(\v2\x12.millrace.v1.CrashR\x05crash\x12\x12\n" +
+	"\x04gpus\x18\x12 \x01(\rR\x04gpus\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"U\n" +
@@ -2962,14 +3087,16 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x04 \x01(\x03R\x02to\"\xd1\x01\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"\xe5\x01\n" +
 	"\tHeldLease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x03 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05slots\x18\x04 \x01(\rR\x05slots\x12\x18\n" +
 	"\astarted\x18\x05 \x01(\bR\astarted\x12\x14\n" +
-	"\x05guest\x18\x06 \x01(\bR\x05guest\"Q\n" +
+	"\x05guest\x18\x06 \x01(\bR\x05guest\x12\x12\n" +
+	"\x04gpus\x18\n" +
+	" \x01(\x04R\x04gpus\"Q\n" +
 	"\x06Credit\x12\x16\n" +
 	"\x06leases\x18\x01 \x01(\rR\x06leases\x12/\n" +
 	"\x05ahead\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05ahead\"Z\n" +
@@ -3064,7 +3191,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05count\x18\x04 \x01(\x03R\x05count\x12\x16\n" +
 	"\x06object\x18\x05 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x06 \x01(\x03R\vobjectBytes\x12\x12\n" +
-	"\x04data\x18\a \x01(\fR\x04data\"\xc7\x03\n" +
+	"\x04data\x18\a \x01(\fR\x04data\"\xae\x04\n" +
 	"\x0fSessionResponse\x121\n" +
 	"\battached\x18\x01 \x01(\v2\x15.millrace.v1.AttachedR\battached\x12+\n" +
 	"\x04jobs\x18\x02 \x03(\v2\x17.millrace.v1.JobContextR\x04jobs\x12*\n" +
@@ -3078,7 +3205,9 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"ended_jobs\x18\t \x03(\x04R\tendedJobs\x12!\n" +
 	"\fstopped_jobs\x18\n" +
 	" \x03(\x04R\vstoppedJobs\x12\x18\n" +
-	"\awarning\x18\v \x01(\tR\awarning\"\xea\x02\n" +
+	"\awarning\x18\v \x01(\tR\awarning\x12.\n" +
+	"\apermits\x18\f \x03(\v2\x14.millrace.v1.PermitsR\apermits\x125\n" +
+	"\fended_stages\x18\r \x03(\v2\x12.millrace.v1.RangeR\vendedStages\"\xea\x02\n" +
 	"\bAttached\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +
 	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x127\n" +
@@ -3091,7 +3220,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\x9e\x04\n" +
+	" \x01(\bR\fstorePrivate\"\xb2\x04\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -3109,11 +3238,12 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\twidenings\x18\f \x03(\v2\x15.millrace.v1.WideningR\twidenings\x122\n" +
 	"\tfile_list\x18\r \x01(\v2\x15.millrace.v1.FileListR\bfileList\x12$\n" +
 	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\x121\n" +
-	"\boverflow\x18\x0f \x01(\v2\x15.millrace.v1.OverflowR\boverflow\"]\n" +
+	"\boverflow\x18\x0f \x01(\v2\x15.millrace.v1.OverflowR\boverflow\x12\x12\n" +
+	"\x04user\x18\x10 \x01(\tR\x04user\"]\n" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xcd\x06\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xe1\x06\n" +
 	"\x05Lease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3142,7 +3272,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vinputs_from\x18\x15 \x01(\x03R\n" +
 	"inputsFrom\x12\x14\n" +
 	"\x05guest\x18\x16 \x01(\bR\x05guest\x12\x1b\n" +
-	"\tlast_call\x18\x17 \x01(\bR\blastCall\"8\n" +
+	"\tlast_call\x18\x17 \x01(\bR\blastCall\x12\x12\n" +
+	"\x04gpus\x18\x1e \x01(\x04R\x04gpus\"8\n" +
 	"\aOutputs\x12-\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"v\n" +
 	"\x05Split\x12\x1a\n" +
@@ -3200,121 +3331,125 @@ func file_millrace_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_millrace_v1_session_proto_goTypes = []any{
 	(OutcomeClass)(0),           // 0: millrace.v1.OutcomeClass
 	(LeaseKind)(0),              // 1: millrace.v1.LeaseKind
 	(*SessionRequest)(nil),      // 2: millrace.v1.SessionRequest
-	(*Attach)(nil),              // 3: millrace.v1.Attach
-	(*Crash)(nil),               // 4: millrace.v1.Crash
-	(*Fence)(nil),               // 5: millrace.v1.Fence
-	(*Range)(nil),               // 6: millrace.v1.Range
-	(*HeldLease)(nil),           // 7: millrace.v1.HeldLease
-	(*Credit)(nil),              // 8: millrace.v1.Credit
-	(*Heartbeat)(nil),           // 9: millrace.v1.Heartbeat
-	(*Progress)(nil),            // 10: millrace.v1.Progress
-	(*Outcome)(nil),             // 11: millrace.v1.Outcome
-	(*Stop)(nil),                // 12: millrace.v1.Stop
-	(*Failure)(nil),             // 13: millrace.v1.Failure
-	(*Widening)(nil),            // 14: millrace.v1.Widening
-	(*BadRecord)(nil),           // 15: millrace.v1.BadRecord
-	(*DeadLetter)(nil),          // 16: millrace.v1.DeadLetter
-	(*Counters)(nil),            // 17: millrace.v1.Counters
-	(*Output)(nil),              // 18: millrace.v1.Output
-	(*SessionResponse)(nil),     // 19: millrace.v1.SessionResponse
-	(*Attached)(nil),            // 20: millrace.v1.Attached
-	(*JobContext)(nil),          // 21: millrace.v1.JobContext
-	(*Overflow)(nil),            // 22: millrace.v1.Overflow
-	(*Lease)(nil),               // 23: millrace.v1.Lease
-	(*Outputs)(nil),             // 24: millrace.v1.Outputs
-	(*Split)(nil),               // 25: millrace.v1.Split
-	(*OutcomeAck)(nil),          // 26: millrace.v1.OutcomeAck
-	(*Revoke)(nil),              // 27: millrace.v1.Revoke
-	nil,                         // 28: millrace.v1.Attach.LabelsEntry
-	nil,                         // 29: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil), // 30: google.protobuf.Duration
-	(*Plan)(nil),                // 31: millrace.v1.Plan
-	(OutputKind)(0),             // 32: millrace.v1.OutputKind
-	(*JobSpec)(nil),             // 33: millrace.v1.JobSpec
-	(*StagePlan)(nil),           // 34: millrace.v1.StagePlan
-	(*Upload)(nil),              // 35: millrace.v1.Upload
-	(*FileList)(nil),            // 36: millrace.v1.FileList
-	(*Fragment)(nil),            // 37: millrace.v1.Fragment
+	(*Permits)(nil),             // 3: millrace.v1.Permits
+	(*Attach)(nil),              // 4: millrace.v1.Attach
+	(*Crash)(nil),               // 5: millrace.v1.Crash
+	(*Fence)(nil),               // 6: millrace.v1.Fence
+	(*Range)(nil),               // 7: millrace.v1.Range
+	(*HeldLease)(nil),           // 8: millrace.v1.HeldLease
+	(*Credit)(nil),              // 9: millrace.v1.Credit
+	(*Heartbeat)(nil),           // 10: millrace.v1.Heartbeat
+	(*Progress)(nil),            // 11: millrace.v1.Progress
+	(*Outcome)(nil),             // 12: millrace.v1.Outcome
+	(*Stop)(nil),                // 13: millrace.v1.Stop
+	(*Failure)(nil),             // 14: millrace.v1.Failure
+	(*Widening)(nil),            // 15: millrace.v1.Widening
+	(*BadRecord)(nil),           // 16: millrace.v1.BadRecord
+	(*DeadLetter)(nil),          // 17: millrace.v1.DeadLetter
+	(*Counters)(nil),            // 18: millrace.v1.Counters
+	(*Output)(nil),              // 19: millrace.v1.Output
+	(*SessionResponse)(nil),     // 20: millrace.v1.SessionResponse
+	(*Attached)(nil),            // 21: millrace.v1.Attached
+	(*JobContext)(nil),          // 22: millrace.v1.JobContext
+	(*Overflow)(nil),            // 23: millrace.v1.Overflow
+	(*Lease)(nil),               // 24: millrace.v1.Lease
+	(*Outputs)(nil),             // 25: millrace.v1.Outputs
+	(*Split)(nil),               // 26: millrace.v1.Split
+	(*OutcomeAck)(nil),          // 27: millrace.v1.OutcomeAck
+	(*Revoke)(nil),              // 28: millrace.v1.Revoke
+	nil,                         // 29: millrace.v1.Attach.LabelsEntry
+	nil,                         // 30: millrace.v1.Counters.CustomEntry
+	(*durationpb.Duration)(nil), // 31: google.protobuf.Duration
+	(*Plan)(nil),                // 32: millrace.v1.Plan
+	(OutputKind)(0),             // 33: millrace.v1.OutputKind
+	(*JobSpec)(nil),             // 34: millrace.v1.JobSpec
+	(*StagePlan)(nil),           // 35: millrace.v1.StagePlan
+	(*Upload)(nil),              // 36: millrace.v1.Upload
+	(*FileList)(nil),            // 37: millrace.v1.FileList
+	(*Fragment)(nil),            // 38: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
-	3,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
-	8,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
-	11, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
-	9,  // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
-	28, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
-	7,  // 5: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
-	11, // 6: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
-	4,  // 7: millrace.v1.Attach.crash:type_name -> millrace.v1.Crash
-	5,  // 8: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
-	1,  // 9: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	6,  // 10: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	30, // 11: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
-	10, // 12: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
-	5,  // 13: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
-	5,  // 14: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
-	1,  // 15: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	6,  // 16: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
-	0,  // 17: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	18, // 18: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
-	17, // 19: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	13, // 20: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	30, // 21: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	31, // 22: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
-	18, // 23: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
-	12, // 24: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
-	30, // 25: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	30, // 26: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	13, // 27: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
-	30, // 28: millrace.v1.Stop.failing:type_name -> google.protobuf.Duration
-	15, // 29: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	14, // 30: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	13, // 31: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	6,  // 32: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	29, // 33: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	32, // 34: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
-	20, // 35: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
-	21, // 36: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	23, // 37: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	26, // 38: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	27, // 39: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	30, // 40: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	30, // 41: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	30, // 42: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	5,  // 43: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
-	5,  // 44: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	33, // 45: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	34, // 46: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	31, // 47: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	35, // 48: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	14, // 49: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	36, // 50: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
-	22, // 51: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
-	5,  // 52: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 53: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	6,  // 54: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	25, // 55: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	18, // 56: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	30, // 57: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	13, // 58: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	24, // 59: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
-	22, // 60: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
-	30, // 61: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	18, // 62: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
-	37, // 63: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	5,  // 64: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	5,  // 65: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 66: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	19, // 67: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	67, // [67:68] is the sub-list for method output_type
-	66, // [66:67] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	4,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
+	9,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
+	12, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
+	10, // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
+	3,  // 4: millrace.v1.SessionRequest.permits:type_name -> millrace.v1.Permits
+	29, // 5: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
+	8,  // 6: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
+	12, // 7: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
+	5,  // 8: millrace.v1.Attach.crash:type_name -> millrace.v1.Crash
+	6,  // 9: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
+	1,  // 10: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 11: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
+	31, // 12: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	11, // 13: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
+	6,  // 14: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
+	6,  // 15: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
+	1,  // 16: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 17: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
+	0,  // 18: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	19, // 19: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
+	18, // 20: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	14, // 21: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	31, // 22: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	32, // 23: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	19, // 24: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
+	13, // 25: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
+	31, // 26: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	31, // 27: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	14, // 28: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
+	31, // 29: millrace.v1.Stop.failing:type_name -> google.protobuf.Duration
+	16, // 30: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	15, // 31: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	14, // 32: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	7,  // 33: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	30, // 34: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	33, // 35: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	21, // 36: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
+	22, // 37: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
+	24, // 38: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	27, // 39: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	28, // 40: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	31, // 41: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	3,  // 42: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
+	7,  // 43: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	31, // 44: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	31, // 45: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	6,  // 46: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
+	6,  // 47: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
+	34, // 48: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	35, // 49: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	32, // 50: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	36, // 51: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	15, // 52: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	37, // 53: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	23, // 54: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
+	6,  // 55: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 56: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 57: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	26, // 58: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	19, // 59: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	31, // 60: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	14, // 61: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	25, // 62: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	23, // 63: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
+	31, // 64: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	19, // 65: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	38, // 66: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	6,  // 67: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	6,  // 68: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 69: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	20, // 70: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	70, // [70:71] is the sub-list for method output_type
+	69, // [69:70] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }
@@ -3324,7 +3459,7 @@ func file_millrace_v1_session_proto_init() {
 	}
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
-	file_millrace_v1_session_proto_msgTypes[14].OneofWrappers = []any{
+	file_millrace_v1_session_proto_msgTypes[15].OneofWrappers = []any{
 		(*DeadLetter_Record)(nil),
 		(*DeadLetter_BinaryRecord)(nil),
 	}
@@ -3334,7 +3469,7 @@ func file_millrace_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_session_proto_rawDesc), len(file_millrace_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -87,6 +87,8 @@ type Config struct {
 
 	// LoneWorker means that there is exactly one worker. Failures then omit its name.
 	LoneWorker bool
+	// Cores is as in ledger.Config.
+	Cores int
 
 	// MaxUpload bounds the files that a client uploads with a job, in bytes: 100 GiB.
 	MaxUpload int64
@@ -242,6 +244,7 @@ func (c Config) ledger() ledger.Config {
 	l.Sizes.Least = min(l.Sizes.Least, c.TargetLease)
 	l.MaxJobs, l.KeepJobs, l.MaxHeld, l.WaitForWorker = c.MaxJobs, c.KeepJobs, c.MaxMemory/memoryShares, c.WaitForWorker
 	l.LoneWorker, l.MaxBatchTime = c.LoneWorker, c.MaxBatchTime
+	l.Cores = c.Cores
 	return l
 }
 

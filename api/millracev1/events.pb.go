@@ -630,7 +630,9 @@ type LocalRun struct {
 	// The peak memory of the largest program that the job ran; 0 unless it exceeds peak_memory_bytes.
 	PeakChildMemoryBytes int64 `protobuf:"varint,3,opt,name=peak_child_memory_bytes,json=peakChildMemoryBytes,proto3" json:"peak_child_memory_bytes,omitempty"`
 	// The job remains in --store, and the same command continues it.
-	Resumable     bool `protobuf:"varint,4,opt,name=resumable,proto3" json:"resumable,omitempty"`
+	Resumable bool `protobuf:"varint,4,opt,name=resumable,proto3" json:"resumable,omitempty"`
+	// The ID for `millrace run --continue`, if the run has saved its finished batches.
+	SavedAs       string `protobuf:"bytes,5,opt,name=saved_as,json=savedAs,proto3" json:"saved_as,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -691,6 +693,13 @@ func (x *LocalRun) GetResumable() bool {
 		return x.Resumable
 	}
 	return false
+}
+
+func (x *LocalRun) GetSavedAs() string {
+	if x != nil {
+		return x.SavedAs
+	}
+	return ""
 }
 
 // RetryOutcome describes the retry of a job's dead letters.
@@ -807,12 +816,13 @@ const file_millrace_v1_events_proto_rawDesc = "" +
 	"\vSavedOutput\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x14\n" +
-	"\x05files\x18\x03 \x01(\x03R\x05files\"\xa1\x01\n" +
+	"\x05files\x18\x03 \x01(\x03R\x05files\"\xbc\x01\n" +
 	"\bLocalRun\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\x05R\x05slots\x12*\n" +
 	"\x11peak_memory_bytes\x18\x02 \x01(\x03R\x0fpeakMemoryBytes\x125\n" +
 	"\x17peak_child_memory_bytes\x18\x03 \x01(\x03R\x14peakChildMemoryBytes\x12\x1c\n" +
-	"\tresumable\x18\x04 \x01(\bR\tresumable\"t\n" +
+	"\tresumable\x18\x04 \x01(\bR\tresumable\x12\x19\n" +
+	"\bsaved_as\x18\x05 \x01(\tR\asavedAs\"t\n" +
 	"\fRetryOutcome\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x1c\n" +
 	"\tsucceeded\x18\x02 \x01(\x03R\tsucceeded\x12\x16\n" +

@@ -334,7 +334,13 @@ type JobStats struct {
 	// How the job used its slots.
 	SlotTime *SlotTime `protobuf:"bytes,16,opt,name=slot_time,json=slotTime,proto3" json:"slot_time,omitempty"`
 	// A stream's status line: how far its results lag, and why its windows wait.
-	Status        string `protobuf:"bytes,17,opt,name=status,proto3" json:"status,omitempty"`
+	Status string `protobuf:"bytes,17,opt,name=status,proto3" json:"status,omitempty"`
+	// The progress in the user's units. Unlike `counters`, it includes running batches.
+	Items *Items `protobuf:"bytes,18,opt,name=items,proto3" json:"items,omitempty"`
+	// The oldest batches that take unusually long, at most 3.
+	Slow []*RunningBatch `protobuf:"bytes,19,rep,name=slow,proto3" json:"slow,omitempty"`
+	// The error of a batch that is being retried; at most 1,000 bytes.
+	Retrying      string `protobuf:"bytes,20,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -488,6 +494,91 @@ func (x *JobStats) GetStatus() string {
 	return ""
 }
 
+func (x *JobStats) GetItems() *Items {
+	if x != nil {
+		return x.Items
+	}
+	return nil
+}
+
+func (x *JobStats) GetSlow() []*RunningBatch {
+	if x != nil {
+		return x.Slow
+	}
+	return nil
+}
+
+func (x *JobStats) GetRetrying() string {
+	if x != nil {
+		return x.Retrying
+	}
+	return ""
+}
+
+// Items counts a job's input in the user's units.
+type Items struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// "file", "run" or "record".
+	Unit string `protobuf:"bytes,1,opt,name=unit,proto3" json:"unit,omitempty"`
+	// The items that are done or set aside.
+	Done int64 `protobuf:"varint,2,opt,name=done,proto3" json:"done,omitempty"`
+	// The number of all items; 0 if unknown.
+	Total         int64 `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Items) Reset() {
+	*x = Items{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Items) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Items) ProtoMessage() {}
+
+func (x *Items) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Items.ProtoReflect.Descriptor instead.
+func (*Items) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Items) GetUnit() string {
+	if x != nil {
+		return x.Unit
+	}
+	return ""
+}
+
+func (x *Items) GetDone() int64 {
+	if x != nil {
+		return x.Done
+	}
+	return 0
+}
+
+func (x *Items) GetTotal() int64 {
+	if x != nil {
+		return x.Total
+	}
+	return 0
+}
+
 // SlotTime divides a job's slot time by use. Two slots for one second count as two seconds.
 type SlotTime struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -509,7 +600,7 @@ type SlotTime struct {
 
 func (x *SlotTime) Reset() {
 	*x = SlotTime{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -521,7 +612,7 @@ func (x *SlotTime) String() string {
 func (*SlotTime) ProtoMessage() {}
 
 func (x *SlotTime) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -534,7 +625,7 @@ func (x *SlotTime) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotTime.ProtoReflect.Descriptor instead.
 func (*SlotTime) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SlotTime) GetUseful() *durationpb.Duration {
@@ -619,7 +710,7 @@ type SubmitJobRequest struct {
 
 func (x *SubmitJobRequest) Reset() {
 	*x = SubmitJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -631,7 +722,7 @@ func (x *SubmitJobRequest) String() string {
 func (*SubmitJobRequest) ProtoMessage() {}
 
 func (x *SubmitJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -644,7 +735,7 @@ func (x *SubmitJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitJobRequest.ProtoReflect.Descriptor instead.
 func (*SubmitJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SubmitJobRequest) GetSpec() *JobSpec {
@@ -730,7 +821,7 @@ type SubmitJobResponse struct {
 
 func (x *SubmitJobResponse) Reset() {
 	*x = SubmitJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -742,7 +833,7 @@ func (x *SubmitJobResponse) String() string {
 func (*SubmitJobResponse) ProtoMessage() {}
 
 func (x *SubmitJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -755,7 +846,7 @@ func (x *SubmitJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitJobResponse.ProtoReflect.Descriptor instead.
 func (*SubmitJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SubmitJobResponse) GetJob() *Job {
@@ -785,7 +876,7 @@ type SubmitLargeJobRequest struct {
 
 func (x *SubmitLargeJobRequest) Reset() {
 	*x = SubmitLargeJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -797,7 +888,7 @@ func (x *SubmitLargeJobRequest) String() string {
 func (*SubmitLargeJobRequest) ProtoMessage() {}
 
 func (x *SubmitLargeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -810,7 +901,7 @@ func (x *SubmitLargeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitLargeJobRequest.ProtoReflect.Descriptor instead.
 func (*SubmitLargeJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SubmitLargeJobRequest) GetSizeBytes() int64 {
@@ -840,7 +931,7 @@ type SubmitLargeJobResponse struct {
 
 func (x *SubmitLargeJobResponse) Reset() {
 	*x = SubmitLargeJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -852,7 +943,7 @@ func (x *SubmitLargeJobResponse) String() string {
 func (*SubmitLargeJobResponse) ProtoMessage() {}
 
 func (x *SubmitLargeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -865,7 +956,7 @@ func (x *SubmitLargeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitLargeJobResponse.ProtoReflect.Descriptor instead.
 func (*SubmitLargeJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SubmitLargeJobResponse) GetJob() *Job {
@@ -897,7 +988,7 @@ type UploadFileRequest struct {
 
 func (x *UploadFileRequest) Reset() {
 	*x = UploadFileRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -909,7 +1000,7 @@ func (x *UploadFileRequest) String() string {
 func (*UploadFileRequest) ProtoMessage() {}
 
 func (x *UploadFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -922,7 +1013,7 @@ func (x *UploadFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadFileRequest.ProtoReflect.Descriptor instead.
 func (*UploadFileRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *UploadFileRequest) GetId() string {
@@ -955,7 +1046,7 @@ type UploadFileResponse struct {
 
 func (x *UploadFileResponse) Reset() {
 	*x = UploadFileResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -967,7 +1058,7 @@ func (x *UploadFileResponse) String() string {
 func (*UploadFileResponse) ProtoMessage() {}
 
 func (x *UploadFileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -980,7 +1071,7 @@ func (x *UploadFileResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadFileResponse.ProtoReflect.Descriptor instead.
 func (*UploadFileResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{9}
 }
 
 // StartJobRequest names a job.
@@ -994,7 +1085,7 @@ type StartJobRequest struct {
 
 func (x *StartJobRequest) Reset() {
 	*x = StartJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1006,7 +1097,7 @@ func (x *StartJobRequest) String() string {
 func (*StartJobRequest) ProtoMessage() {}
 
 func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1019,7 +1110,7 @@ func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobRequest.ProtoReflect.Descriptor instead.
 func (*StartJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StartJobRequest) GetId() string {
@@ -1040,7 +1131,7 @@ type StartJobResponse struct {
 
 func (x *StartJobResponse) Reset() {
 	*x = StartJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1052,7 +1143,7 @@ func (x *StartJobResponse) String() string {
 func (*StartJobResponse) ProtoMessage() {}
 
 func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1065,7 +1156,7 @@ func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobResponse.ProtoReflect.Descriptor instead.
 func (*StartJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StartJobResponse) GetJob() *Job {
@@ -1089,7 +1180,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1101,7 +1192,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1114,7 +1205,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetJobRequest) GetId() string {
@@ -1142,7 +1233,7 @@ type GetJobResponse struct {
 
 func (x *GetJobResponse) Reset() {
 	*x = GetJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1245,7 @@ func (x *GetJobResponse) String() string {
 func (*GetJobResponse) ProtoMessage() {}
 
 func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1258,7 @@ func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobResponse.ProtoReflect.Descriptor instead.
 func (*GetJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetJobResponse) GetJob() *Job {
@@ -1196,7 +1287,7 @@ type ListJobsRequest struct {
 
 func (x *ListJobsRequest) Reset() {
 	*x = ListJobsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1208,7 +1299,7 @@ func (x *ListJobsRequest) String() string {
 func (*ListJobsRequest) ProtoMessage() {}
 
 func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1221,7 +1312,7 @@ func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsRequest.ProtoReflect.Descriptor instead.
 func (*ListJobsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListJobsRequest) GetLimit() uint32 {
@@ -1270,7 +1361,7 @@ type ListJobsResponse struct {
 
 func (x *ListJobsResponse) Reset() {
 	*x = ListJobsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1282,7 +1373,7 @@ func (x *ListJobsResponse) String() string {
 func (*ListJobsResponse) ProtoMessage() {}
 
 func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1295,7 +1386,7 @@ func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsResponse.ProtoReflect.Descriptor instead.
 func (*ListJobsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListJobsResponse) GetJobs() []*Job {
@@ -1316,7 +1407,7 @@ type WatchJobRequest struct {
 
 func (x *WatchJobRequest) Reset() {
 	*x = WatchJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1328,7 +1419,7 @@ func (x *WatchJobRequest) String() string {
 func (*WatchJobRequest) ProtoMessage() {}
 
 func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1341,7 +1432,7 @@ func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobRequest.ProtoReflect.Descriptor instead.
 func (*WatchJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WatchJobRequest) GetId() string {
@@ -1362,7 +1453,7 @@ type WatchJobResponse struct {
 
 func (x *WatchJobResponse) Reset() {
 	*x = WatchJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1374,7 +1465,7 @@ func (x *WatchJobResponse) String() string {
 func (*WatchJobResponse) ProtoMessage() {}
 
 func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1387,7 +1478,7 @@ func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobResponse.ProtoReflect.Descriptor instead.
 func (*WatchJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WatchJobResponse) GetJob() *Job {
@@ -1410,7 +1501,7 @@ type CancelJobRequest struct {
 
 func (x *CancelJobRequest) Reset() {
 	*x = CancelJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1422,7 +1513,7 @@ func (x *CancelJobRequest) String() string {
 func (*CancelJobRequest) ProtoMessage() {}
 
 func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1435,7 +1526,7 @@ func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobRequest.ProtoReflect.Descriptor instead.
 func (*CancelJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CancelJobRequest) GetId() string {
@@ -1463,7 +1554,7 @@ type CancelJobResponse struct {
 
 func (x *CancelJobResponse) Reset() {
 	*x = CancelJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1475,7 +1566,7 @@ func (x *CancelJobResponse) String() string {
 func (*CancelJobResponse) ProtoMessage() {}
 
 func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1488,7 +1579,7 @@ func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobResponse.ProtoReflect.Descriptor instead.
 func (*CancelJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CancelJobResponse) GetJob() *Job {
@@ -1509,7 +1600,7 @@ type PauseJobRequest struct {
 
 func (x *PauseJobRequest) Reset() {
 	*x = PauseJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1521,7 +1612,7 @@ func (x *PauseJobRequest) String() string {
 func (*PauseJobRequest) ProtoMessage() {}
 
 func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1534,7 +1625,7 @@ func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobRequest.ProtoReflect.Descriptor instead.
 func (*PauseJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PauseJobRequest) GetId() string {
@@ -1555,7 +1646,7 @@ type PauseJobResponse struct {
 
 func (x *PauseJobResponse) Reset() {
 	*x = PauseJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1567,7 +1658,7 @@ func (x *PauseJobResponse) String() string {
 func (*PauseJobResponse) ProtoMessage() {}
 
 func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1580,7 +1671,7 @@ func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobResponse.ProtoReflect.Descriptor instead.
 func (*PauseJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PauseJobResponse) GetJob() *Job {
@@ -1601,7 +1692,7 @@ type ResumeJobRequest struct {
 
 func (x *ResumeJobRequest) Reset() {
 	*x = ResumeJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1613,7 +1704,7 @@ func (x *ResumeJobRequest) String() string {
 func (*ResumeJobRequest) ProtoMessage() {}
 
 func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1626,7 +1717,7 @@ func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobRequest.ProtoReflect.Descriptor instead.
 func (*ResumeJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ResumeJobRequest) GetId() string {
@@ -1647,7 +1738,7 @@ type ResumeJobResponse struct {
 
 func (x *ResumeJobResponse) Reset() {
 	*x = ResumeJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1659,7 +1750,7 @@ func (x *ResumeJobResponse) String() string {
 func (*ResumeJobResponse) ProtoMessage() {}
 
 func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1672,7 +1763,7 @@ func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobResponse.ProtoReflect.Descriptor instead.
 func (*ResumeJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ResumeJobResponse) GetJob() *Job {
@@ -1697,7 +1788,7 @@ type ExplainJobRequest struct {
 
 func (x *ExplainJobRequest) Reset() {
 	*x = ExplainJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1709,7 +1800,7 @@ func (x *ExplainJobRequest) String() string {
 func (*ExplainJobRequest) ProtoMessage() {}
 
 func (x *ExplainJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1722,7 +1813,7 @@ func (x *ExplainJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainJobRequest.ProtoReflect.Descriptor instead.
 func (*ExplainJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ExplainJobRequest) GetId() string {
@@ -1766,7 +1857,7 @@ type ExplainJobResponse struct {
 
 func (x *ExplainJobResponse) Reset() {
 	*x = ExplainJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1778,7 +1869,7 @@ func (x *ExplainJobResponse) String() string {
 func (*ExplainJobResponse) ProtoMessage() {}
 
 func (x *ExplainJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1791,7 +1882,7 @@ func (x *ExplainJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainJobResponse.ProtoReflect.Descriptor instead.
 func (*ExplainJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ExplainJobResponse) GetPlan() *Plan {
@@ -1855,14 +1946,16 @@ type RunningBatch struct {
 	// The estimated time left.
 	Left *durationpb.Duration `protobuf:"bytes,11,opt,name=left,proto3" json:"left,omitempty"`
 	// Records read so far.
-	Records       int64 `protobuf:"varint,12,opt,name=records,proto3" json:"records,omitempty"`
+	Records int64 `protobuf:"varint,12,opt,name=records,proto3" json:"records,omitempty"`
+	// The record of a call that has taken over a second so far.
+	SlowRecord    string `protobuf:"bytes,13,opt,name=slow_record,json=slowRecord,proto3" json:"slow_record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RunningBatch) Reset() {
 	*x = RunningBatch{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1874,7 +1967,7 @@ func (x *RunningBatch) String() string {
 func (*RunningBatch) ProtoMessage() {}
 
 func (x *RunningBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1887,7 +1980,7 @@ func (x *RunningBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningBatch.ProtoReflect.Descriptor instead.
 func (*RunningBatch) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RunningBatch) GetBatch() uint32 {
@@ -1974,6 +2067,13 @@ func (x *RunningBatch) GetRecords() int64 {
 	return 0
 }
 
+func (x *RunningBatch) GetSlowRecord() string {
+	if x != nil {
+		return x.SlowRecord
+	}
+	return ""
+}
+
 // ReadResultRequest names a job.
 type ReadResultRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1991,7 +2091,7 @@ type ReadResultRequest struct {
 
 func (x *ReadResultRequest) Reset() {
 	*x = ReadResultRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2003,7 +2103,7 @@ func (x *ReadResultRequest) String() string {
 func (*ReadResultRequest) ProtoMessage() {}
 
 func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2016,7 +2116,7 @@ func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultRequest.ProtoReflect.Descriptor instead.
 func (*ReadResultRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReadResultRequest) GetId() string {
@@ -2055,7 +2155,7 @@ type ReadResultResponse struct {
 
 func (x *ReadResultResponse) Reset() {
 	*x = ReadResultResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2067,7 +2167,7 @@ func (x *ReadResultResponse) String() string {
 func (*ReadResultResponse) ProtoMessage() {}
 
 func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2080,7 +2180,7 @@ func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultResponse.ProtoReflect.Descriptor instead.
 func (*ReadResultResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReadResultResponse) GetHeader() *ResultHeader {
@@ -2119,7 +2219,7 @@ type ResultHeader struct {
 
 func (x *ResultHeader) Reset() {
 	*x = ResultHeader{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2131,7 +2231,7 @@ func (x *ResultHeader) String() string {
 func (*ResultHeader) ProtoMessage() {}
 
 func (x *ResultHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2144,7 +2244,7 @@ func (x *ResultHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultHeader.ProtoReflect.Descriptor instead.
 func (*ResultHeader) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ResultHeader) GetFormat() Format {
@@ -2179,7 +2279,7 @@ type RemoveJobRequest struct {
 
 func (x *RemoveJobRequest) Reset() {
 	*x = RemoveJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2191,7 +2291,7 @@ func (x *RemoveJobRequest) String() string {
 func (*RemoveJobRequest) ProtoMessage() {}
 
 func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2204,7 +2304,7 @@ func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobRequest.ProtoReflect.Descriptor instead.
 func (*RemoveJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RemoveJobRequest) GetId() string {
@@ -2223,7 +2323,7 @@ type RemoveJobResponse struct {
 
 func (x *RemoveJobResponse) Reset() {
 	*x = RemoveJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2235,7 +2335,7 @@ func (x *RemoveJobResponse) String() string {
 func (*RemoveJobResponse) ProtoMessage() {}
 
 func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2248,7 +2348,7 @@ func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobResponse.ProtoReflect.Descriptor instead.
 func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
 }
 
 // ReadDeadLettersRequest names a job.
@@ -2265,7 +2365,7 @@ type ReadDeadLettersRequest struct {
 
 func (x *ReadDeadLettersRequest) Reset() {
 	*x = ReadDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2377,7 @@ func (x *ReadDeadLettersRequest) String() string {
 func (*ReadDeadLettersRequest) ProtoMessage() {}
 
 func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2390,7 @@ func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReadDeadLettersRequest) GetId() string {
@@ -2320,7 +2420,7 @@ type ReadDeadLettersResponse struct {
 
 func (x *ReadDeadLettersResponse) Reset() {
 	*x = ReadDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2332,7 +2432,7 @@ func (x *ReadDeadLettersResponse) String() string {
 func (*ReadDeadLettersResponse) ProtoMessage() {}
 
 func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2345,7 +2445,7 @@ func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
@@ -2373,7 +2473,7 @@ type DropDeadLettersRequest struct {
 
 func (x *DropDeadLettersRequest) Reset() {
 	*x = DropDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2385,7 +2485,7 @@ func (x *DropDeadLettersRequest) String() string {
 func (*DropDeadLettersRequest) ProtoMessage() {}
 
 func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2398,7 +2498,7 @@ func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DropDeadLettersRequest) GetId() string {
@@ -2417,7 +2517,7 @@ type DropDeadLettersResponse struct {
 
 func (x *DropDeadLettersResponse) Reset() {
 	*x = DropDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2429,7 +2529,7 @@ func (x *DropDeadLettersResponse) String() string {
 func (*DropDeadLettersResponse) ProtoMessage() {}
 
 func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2442,7 +2542,7 @@ func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
 }
 
 // RetryJobRequest names a job.
@@ -2456,7 +2556,7 @@ type RetryJobRequest struct {
 
 func (x *RetryJobRequest) Reset() {
 	*x = RetryJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2468,7 +2568,7 @@ func (x *RetryJobRequest) String() string {
 func (*RetryJobRequest) ProtoMessage() {}
 
 func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2481,7 +2581,7 @@ func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobRequest.ProtoReflect.Descriptor instead.
 func (*RetryJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RetryJobRequest) GetId() string {
@@ -2510,7 +2610,7 @@ type RetryJobResponse struct {
 
 func (x *RetryJobResponse) Reset() {
 	*x = RetryJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2522,7 +2622,7 @@ func (x *RetryJobResponse) String() string {
 func (*RetryJobResponse) ProtoMessage() {}
 
 func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2535,7 +2635,7 @@ func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobResponse.ProtoReflect.Descriptor instead.
 func (*RetryJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RetryJobResponse) GetJob() *Job {
@@ -2582,7 +2682,7 @@ type GetBatchRequest struct {
 
 func (x *GetBatchRequest) Reset() {
 	*x = GetBatchRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2594,7 +2694,7 @@ func (x *GetBatchRequest) String() string {
 func (*GetBatchRequest) ProtoMessage() {}
 
 func (x *GetBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2607,7 +2707,7 @@ func (x *GetBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBatchRequest.ProtoReflect.Descriptor instead.
 func (*GetBatchRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetBatchRequest) GetId() string {
@@ -2644,7 +2744,7 @@ type ReadLogsRequest struct {
 
 func (x *ReadLogsRequest) Reset() {
 	*x = ReadLogsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2656,7 +2756,7 @@ func (x *ReadLogsRequest) String() string {
 func (*ReadLogsRequest) ProtoMessage() {}
 
 func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2669,7 +2769,7 @@ func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsRequest.ProtoReflect.Descriptor instead.
 func (*ReadLogsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ReadLogsRequest) GetId() string {
@@ -2699,7 +2799,7 @@ type ReadLogsResponse struct {
 
 func (x *ReadLogsResponse) Reset() {
 	*x = ReadLogsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2711,7 +2811,7 @@ func (x *ReadLogsResponse) String() string {
 func (*ReadLogsResponse) ProtoMessage() {}
 
 func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2724,7 +2824,7 @@ func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsResponse.ProtoReflect.Descriptor instead.
 func (*ReadLogsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ReadLogsResponse) GetPage() *LogPage {
@@ -2752,7 +2852,7 @@ type LogPage struct {
 
 func (x *LogPage) Reset() {
 	*x = LogPage{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2764,7 +2864,7 @@ func (x *LogPage) String() string {
 func (*LogPage) ProtoMessage() {}
 
 func (x *LogPage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2777,7 +2877,7 @@ func (x *LogPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogPage.ProtoReflect.Descriptor instead.
 func (*LogPage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LogPage) GetEntries() []*LogEntry {
@@ -2808,7 +2908,7 @@ type LogEntry struct {
 
 func (x *LogEntry) Reset() {
 	*x = LogEntry{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2820,7 +2920,7 @@ func (x *LogEntry) String() string {
 func (*LogEntry) ProtoMessage() {}
 
 func (x *LogEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2833,7 +2933,7 @@ func (x *LogEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEntry.ProtoReflect.Descriptor instead.
 func (*LogEntry) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LogEntry) GetTime() *timestamppb.Timestamp {
@@ -2893,7 +2993,7 @@ type Place struct {
 
 func (x *Place) Reset() {
 	*x = Place{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2905,7 +3005,7 @@ func (x *Place) String() string {
 func (*Place) ProtoMessage() {}
 
 func (x *Place) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2918,7 +3018,7 @@ func (x *Place) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Place.ProtoReflect.Descriptor instead.
 func (*Place) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Place) GetFile() string {
@@ -2955,7 +3055,7 @@ type GetBatchResponse struct {
 
 func (x *GetBatchResponse) Reset() {
 	*x = GetBatchResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2967,7 +3067,7 @@ func (x *GetBatchResponse) String() string {
 func (*GetBatchResponse) ProtoMessage() {}
 
 func (x *GetBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2980,7 +3080,7 @@ func (x *GetBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBatchResponse.ProtoReflect.Descriptor instead.
 func (*GetBatchResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GetBatchResponse) GetContext() *JobContext {
@@ -3021,7 +3121,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\tuploading\x18\x0f \x01(\bR\tuploading\x127\n" +
 	"\tfinish_by\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12\x1c\n" +
 	"\tretriable\x18\x11 \x01(\bR\tretriable\x120\n" +
-	"\x14dead_letters_dropped\x18\x12 \x01(\bR\x12deadLettersDropped\"\xd6\x05\n" +
+	"\x14dead_letters_dropped\x18\x12 \x01(\bR\x12deadLettersDropped\"\xcb\x06\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +
@@ -3042,7 +3142,14 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\askipped\x18\x0e \x03(\v2\x16.millrace.v1.BadRecordR\askipped\x12\x16\n" +
 	"\x06merges\x18\x0f \x01(\x03R\x06merges\x122\n" +
 	"\tslot_time\x18\x10 \x01(\v2\x15.millrace.v1.SlotTimeR\bslotTime\x12\x16\n" +
-	"\x06status\x18\x11 \x01(\tR\x06status\"\xbe\x02\n" +
+	"\x06status\x18\x11 \x01(\tR\x06status\x12(\n" +
+	"\x05items\x18\x12 \x01(\v2\x12.millrace.v1.ItemsR\x05items\x12-\n" +
+	"\x04slow\x18\x13 \x03(\v2\x19.millrace.v1.RunningBatchR\x04slow\x12\x1a\n" +
+	"\bretrying\x18\x14 \x01(\tR\bretrying\"E\n" +
+	"\x05Items\x12\x12\n" +
+	"\x04unit\x18\x01 \x01(\tR\x04unit\x12\x12\n" +
+	"\x04done\x18\x02 \x01(\x03R\x04done\x12\x14\n" +
+	"\x05total\x18\x03 \x01(\x03R\x05total\"\xbe\x02\n" +
 	"\bSlotTime\x121\n" +
 	"\x06useful\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06useful\x123\n" +
 	"\aretried\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\aretried\x125\n" +
@@ -3125,7 +3232,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\tfragments\x18\x02 \x01(\x03R\tfragments\x12\x18\n" +
 	"\awaiting\x18\x03 \x03(\tR\awaiting\x12\x18\n" +
 	"\acutting\x18\x04 \x03(\tR\acutting\x123\n" +
-	"\arunning\x18\x05 \x03(\v2\x19.millrace.v1.RunningBatchR\arunning\"\x99\x03\n" +
+	"\arunning\x18\x05 \x03(\v2\x19.millrace.v1.RunningBatchR\arunning\"\xba\x03\n" +
 	"\fRunningBatch\x12\x14\n" +
 	"\x05batch\x18\x01 \x01(\rR\x05batch\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\rR\aattempt\x12\x16\n" +
@@ -3139,7 +3246,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05usual\x18\n" +
 	" \x01(\v2\x19.google.protobuf.DurationR\x05usual\x12-\n" +
 	"\x04left\x18\v \x01(\v2\x19.google.protobuf.DurationR\x04left\x12\x18\n" +
-	"\arecords\x18\f \x01(\x03R\arecords\"q\n" +
+	"\arecords\x18\f \x01(\x03R\arecords\x12\x1f\n" +
+	"\vslow_record\x18\r \x01(\tR\n" +
+	"slowRecord\"q\n" +
 	"\x11ReadResultRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +
 	"\fskip_outputs\x18\x02 \x01(\x04R\vskipOutputs\x12\x1d\n" +
@@ -3246,165 +3355,168 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
 	(*Job)(nil),                     // 1: millrace.v1.Job
 	(*JobStats)(nil),                // 2: millrace.v1.JobStats
-	(*SlotTime)(nil),                // 3: millrace.v1.SlotTime
-	(*SubmitJobRequest)(nil),        // 4: millrace.v1.SubmitJobRequest
-	(*SubmitJobResponse)(nil),       // 5: millrace.v1.SubmitJobResponse
-	(*SubmitLargeJobRequest)(nil),   // 6: millrace.v1.SubmitLargeJobRequest
-	(*SubmitLargeJobResponse)(nil),  // 7: millrace.v1.SubmitLargeJobResponse
-	(*UploadFileRequest)(nil),       // 8: millrace.v1.UploadFileRequest
-	(*UploadFileResponse)(nil),      // 9: millrace.v1.UploadFileResponse
-	(*StartJobRequest)(nil),         // 10: millrace.v1.StartJobRequest
-	(*StartJobResponse)(nil),        // 11: millrace.v1.StartJobResponse
-	(*GetJobRequest)(nil),           // 12: millrace.v1.GetJobRequest
-	(*GetJobResponse)(nil),          // 13: millrace.v1.GetJobResponse
-	(*ListJobsRequest)(nil),         // 14: millrace.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),        // 15: millrace.v1.ListJobsResponse
-	(*WatchJobRequest)(nil),         // 16: millrace.v1.WatchJobRequest
-	(*WatchJobResponse)(nil),        // 17: millrace.v1.WatchJobResponse
-	(*CancelJobRequest)(nil),        // 18: millrace.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),       // 19: millrace.v1.CancelJobResponse
-	(*PauseJobRequest)(nil),         // 20: millrace.v1.PauseJobRequest
-	(*PauseJobResponse)(nil),        // 21: millrace.v1.PauseJobResponse
-	(*ResumeJobRequest)(nil),        // 22: millrace.v1.ResumeJobRequest
-	(*ResumeJobResponse)(nil),       // 23: millrace.v1.ResumeJobResponse
-	(*ExplainJobRequest)(nil),       // 24: millrace.v1.ExplainJobRequest
-	(*ExplainJobResponse)(nil),      // 25: millrace.v1.ExplainJobResponse
-	(*RunningBatch)(nil),            // 26: millrace.v1.RunningBatch
-	(*ReadResultRequest)(nil),       // 27: millrace.v1.ReadResultRequest
-	(*ReadResultResponse)(nil),      // 28: millrace.v1.ReadResultResponse
-	(*ResultHeader)(nil),            // 29: millrace.v1.ResultHeader
-	(*RemoveJobRequest)(nil),        // 30: millrace.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),       // 31: millrace.v1.RemoveJobResponse
-	(*ReadDeadLettersRequest)(nil),  // 32: millrace.v1.ReadDeadLettersRequest
-	(*ReadDeadLettersResponse)(nil), // 33: millrace.v1.ReadDeadLettersResponse
-	(*DropDeadLettersRequest)(nil),  // 34: millrace.v1.DropDeadLettersRequest
-	(*DropDeadLettersResponse)(nil), // 35: millrace.v1.DropDeadLettersResponse
-	(*RetryJobRequest)(nil),         // 36: millrace.v1.RetryJobRequest
-	(*RetryJobResponse)(nil),        // 37: millrace.v1.RetryJobResponse
-	(*GetBatchRequest)(nil),         // 38: millrace.v1.GetBatchRequest
-	(*ReadLogsRequest)(nil),         // 39: millrace.v1.ReadLogsRequest
-	(*ReadLogsResponse)(nil),        // 40: millrace.v1.ReadLogsResponse
-	(*LogPage)(nil),                 // 41: millrace.v1.LogPage
-	(*LogEntry)(nil),                // 42: millrace.v1.LogEntry
-	(*Place)(nil),                   // 43: millrace.v1.Place
-	(*GetBatchResponse)(nil),        // 44: millrace.v1.GetBatchResponse
-	(*Failure)(nil),                 // 45: millrace.v1.Failure
-	(OutcomeClass)(0),               // 46: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 47: google.protobuf.Timestamp
-	(*Counters)(nil),                // 48: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 49: google.protobuf.Duration
-	(*BadRecord)(nil),               // 50: millrace.v1.BadRecord
-	(*JobSpec)(nil),                 // 51: millrace.v1.JobSpec
-	(*Upload)(nil),                  // 52: millrace.v1.Upload
-	(*Plan)(nil),                    // 53: millrace.v1.Plan
-	(LeaseKind)(0),                  // 54: millrace.v1.LeaseKind
-	(Format)(0),                     // 55: millrace.v1.Format
-	(*Column)(nil),                  // 56: millrace.v1.Column
-	(*DeadLetter)(nil),              // 57: millrace.v1.DeadLetter
-	(*Range)(nil),                   // 58: millrace.v1.Range
-	(*JobContext)(nil),              // 59: millrace.v1.JobContext
-	(*Lease)(nil),                   // 60: millrace.v1.Lease
+	(*Items)(nil),                   // 3: millrace.v1.Items
+	(*SlotTime)(nil),                // 4: millrace.v1.SlotTime
+	(*SubmitJobRequest)(nil),        // 5: millrace.v1.SubmitJobRequest
+	(*SubmitJobResponse)(nil),       // 6: millrace.v1.SubmitJobResponse
+	(*SubmitLargeJobRequest)(nil),   // 7: millrace.v1.SubmitLargeJobRequest
+	(*SubmitLargeJobResponse)(nil),  // 8: millrace.v1.SubmitLargeJobResponse
+	(*UploadFileRequest)(nil),       // 9: millrace.v1.UploadFileRequest
+	(*UploadFileResponse)(nil),      // 10: millrace.v1.UploadFileResponse
+	(*StartJobRequest)(nil),         // 11: millrace.v1.StartJobRequest
+	(*StartJobResponse)(nil),        // 12: millrace.v1.StartJobResponse
+	(*GetJobRequest)(nil),           // 13: millrace.v1.GetJobRequest
+	(*GetJobResponse)(nil),          // 14: millrace.v1.GetJobResponse
+	(*ListJobsRequest)(nil),         // 15: millrace.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),        // 16: millrace.v1.ListJobsResponse
+	(*WatchJobRequest)(nil),         // 17: millrace.v1.WatchJobRequest
+	(*WatchJobResponse)(nil),        // 18: millrace.v1.WatchJobResponse
+	(*CancelJobRequest)(nil),        // 19: millrace.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),       // 20: millrace.v1.CancelJobResponse
+	(*PauseJobRequest)(nil),         // 21: millrace.v1.PauseJobRequest
+	(*PauseJobResponse)(nil),        // 22: millrace.v1.PauseJobResponse
+	(*ResumeJobRequest)(nil),        // 23: millrace.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),       // 24: millrace.v1.ResumeJobResponse
+	(*ExplainJobRequest)(nil),       // 25: millrace.v1.ExplainJobRequest
+	(*ExplainJobResponse)(nil),      // 26: millrace.v1.ExplainJobResponse
+	(*RunningBatch)(nil),            // 27: millrace.v1.RunningBatch
+	(*ReadResultRequest)(nil),       // 28: millrace.v1.ReadResultRequest
+	(*ReadResultResponse)(nil),      // 29: millrace.v1.ReadResultResponse
+	(*ResultHeader)(nil),            // 30: millrace.v1.ResultHeader
+	(*RemoveJobRequest)(nil),        // 31: millrace.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),       // 32: millrace.v1.RemoveJobResponse
+	(*ReadDeadLettersRequest)(nil),  // 33: millrace.v1.ReadDeadLettersRequest
+	(*ReadDeadLettersResponse)(nil), // 34: millrace.v1.ReadDeadLettersResponse
+	(*DropDeadLettersRequest)(nil),  // 35: millrace.v1.DropDeadLettersRequest
+	(*DropDeadLettersResponse)(nil), // 36: millrace.v1.DropDeadLettersResponse
+	(*RetryJobRequest)(nil),         // 37: millrace.v1.RetryJobRequest
+	(*RetryJobResponse)(nil),        // 38: millrace.v1.RetryJobResponse
+	(*GetBatchRequest)(nil),         // 39: millrace.v1.GetBatchRequest
+	(*ReadLogsRequest)(nil),         // 40: millrace.v1.ReadLogsRequest
+	(*ReadLogsResponse)(nil),        // 41: millrace.v1.ReadLogsResponse
+	(*LogPage)(nil),                 // 42: millrace.v1.LogPage
+	(*LogEntry)(nil),                // 43: millrace.v1.LogEntry
+	(*Place)(nil),                   // 44: millrace.v1.Place
+	(*GetBatchResponse)(nil),        // 45: millrace.v1.GetBatchResponse
+	(*Failure)(nil),                 // 46: millrace.v1.Failure
+	(OutcomeClass)(0),               // 47: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 48: google.protobuf.Timestamp
+	(*Counters)(nil),                // 49: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 50: google.protobuf.Duration
+	(*BadRecord)(nil),               // 51: millrace.v1.BadRecord
+	(*JobSpec)(nil),                 // 52: millrace.v1.JobSpec
+	(*Upload)(nil),                  // 53: millrace.v1.Upload
+	(*Plan)(nil),                    // 54: millrace.v1.Plan
+	(LeaseKind)(0),                  // 55: millrace.v1.LeaseKind
+	(Format)(0),                     // 56: millrace.v1.Format
+	(*Column)(nil),                  // 57: millrace.v1.Column
+	(*DeadLetter)(nil),              // 58: millrace.v1.DeadLetter
+	(*Range)(nil),                   // 59: millrace.v1.Range
+	(*JobContext)(nil),              // 60: millrace.v1.JobContext
+	(*Lease)(nil),                   // 61: millrace.v1.Lease
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	45, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	46, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	46, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	47, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
 	2,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	47, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	47, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	47, // 6: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	47, // 7: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
-	48, // 8: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	49, // 9: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	49, // 10: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	49, // 11: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	49, // 12: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	50, // 13: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
-	3,  // 14: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
-	49, // 15: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	49, // 16: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	49, // 17: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	49, // 18: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
-	49, // 19: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	49, // 20: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	51, // 21: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	49, // 22: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	52, // 23: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	47, // 24: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	1,  // 25: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 26: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 27: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 28: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 29: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 30: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 31: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 32: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 33: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	53, // 34: millrace.v1.ExplainJobResponse.plan:type_name -> millrace.v1.Plan
-	26, // 35: millrace.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
-	54, // 36: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	43, // 37: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	49, // 38: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	49, // 39: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	49, // 40: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	29, // 41: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	55, // 42: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	56, // 43: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	57, // 44: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	1,  // 45: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	58, // 46: millrace.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
-	43, // 47: millrace.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
-	41, // 48: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	42, // 49: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	47, // 50: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	59, // 51: millrace.v1.GetBatchResponse.context:type_name -> millrace.v1.JobContext
-	60, // 52: millrace.v1.GetBatchResponse.lease:type_name -> millrace.v1.Lease
-	4,  // 53: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	6,  // 54: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	8,  // 55: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	10, // 56: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	12, // 57: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	14, // 58: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	16, // 59: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	18, // 60: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	20, // 61: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	22, // 62: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	24, // 63: millrace.v1.JobService.ExplainJob:input_type -> millrace.v1.ExplainJobRequest
-	27, // 64: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	30, // 65: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	32, // 66: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	34, // 67: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	36, // 68: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	39, // 69: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	38, // 70: millrace.v1.JobService.GetBatch:input_type -> millrace.v1.GetBatchRequest
-	5,  // 71: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	7,  // 72: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	9,  // 73: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	11, // 74: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	13, // 75: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	15, // 76: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	17, // 77: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	19, // 78: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	21, // 79: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	23, // 80: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	25, // 81: millrace.v1.JobService.ExplainJob:output_type -> millrace.v1.ExplainJobResponse
-	28, // 82: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	31, // 83: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	33, // 84: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	35, // 85: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	37, // 86: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	40, // 87: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	44, // 88: millrace.v1.JobService.GetBatch:output_type -> millrace.v1.GetBatchResponse
-	71, // [71:89] is the sub-list for method output_type
-	53, // [53:71] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	48, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	48, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	48, // 6: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	48, // 7: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	49, // 8: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	50, // 9: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	50, // 10: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	50, // 11: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	50, // 12: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	51, // 13: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	4,  // 14: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
+	3,  // 15: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
+	27, // 16: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
+	50, // 17: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	50, // 18: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	50, // 19: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	50, // 20: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
+	50, // 21: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	50, // 22: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	52, // 23: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	50, // 24: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	53, // 25: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	48, // 26: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	1,  // 27: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 28: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 29: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 30: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 31: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	1,  // 32: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 33: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 34: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 35: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	54, // 36: millrace.v1.ExplainJobResponse.plan:type_name -> millrace.v1.Plan
+	27, // 37: millrace.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
+	55, // 38: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	44, // 39: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	50, // 40: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	50, // 41: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	50, // 42: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	30, // 43: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	56, // 44: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	57, // 45: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	58, // 46: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	1,  // 47: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	59, // 48: millrace.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
+	44, // 49: millrace.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
+	42, // 50: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	43, // 51: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	48, // 52: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	60, // 53: millrace.v1.GetBatchResponse.context:type_name -> millrace.v1.JobContext
+	61, // 54: millrace.v1.GetBatchResponse.lease:type_name -> millrace.v1.Lease
+	5,  // 55: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	7,  // 56: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	9,  // 57: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	11, // 58: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	13, // 59: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	15, // 60: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	17, // 61: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	19, // 62: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	21, // 63: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	23, // 64: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	25, // 65: millrace.v1.JobService.ExplainJob:input_type -> millrace.v1.ExplainJobRequest
+	28, // 66: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	31, // 67: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	33, // 68: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	35, // 69: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	37, // 70: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	40, // 71: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	39, // 72: millrace.v1.JobService.GetBatch:input_type -> millrace.v1.GetBatchRequest
+	6,  // 73: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	8,  // 74: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	10, // 75: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	12, // 76: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	14, // 77: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	16, // 78: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	18, // 79: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	20, // 80: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	22, // 81: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	24, // 82: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	26, // 83: millrace.v1.JobService.ExplainJob:output_type -> millrace.v1.ExplainJobResponse
+	29, // 84: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	32, // 85: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	34, // 86: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	36, // 87: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	38, // 88: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	41, // 89: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	45, // 90: millrace.v1.JobService.GetBatch:output_type -> millrace.v1.GetBatchResponse
+	73, // [73:91] is the sub-list for method output_type
+	55, // [55:73] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }
@@ -3415,15 +3527,15 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
 	file_millrace_v1_session_proto_init()
-	file_millrace_v1_job_service_proto_msgTypes[26].OneofWrappers = []any{}
-	file_millrace_v1_job_service_proto_msgTypes[31].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[27].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[32].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   44,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -29,7 +29,7 @@ func (l *Ledger) jobBlocked(j *job) why.Reason {
 		return why.Reason{Kind: why.Uploading}
 	case j.Paused:
 		return why.Reason{Kind: why.Paused}
-	case j.full():
+	case j.full() || j.leases >= l.coresFor(j.work):
 		return why.Reason{Kind: why.Limit, N: j.leases}
 	case l.now < due && j.work.scans():
 		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}

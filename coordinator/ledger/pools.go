@@ -3,6 +3,7 @@ package ledger
 import (
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 
@@ -123,7 +124,15 @@ func (l *Ledger) slotsFor(k *work) int {
 	if limit := int(k.job.Settings.Limits.GetConcurrency()); limit > 0 {
 		slots = min(slots, limit)
 	}
-	return max(slots, 1)
+	return max(min(slots, l.coresFor(k)), 1)
+}
+
+// coresFor returns the limit that Config.Cores sets on a stage's leases.
+func (l *Ledger) coresFor(k *work) int {
+	if l.cfg.Cores == 0 || k.runsUsersCode() {
+		return math.MaxInt
+	}
+	return l.cfg.Cores
 }
 
 // without removes x from the list, in place.

@@ -63,7 +63,7 @@ const runExample = `  # Count requests by status
     --sql 'SELECT * FROM input JOIN users USING (user_id)'
 
   # Count the words in each file, four files at a time
-  millrace run --slots 4 --command 'wc -w' 'books/**/*.txt'
+  millrace run -j 4 --command 'wc -w' 'books/**/*.txt'
 
   # Write one output file per input file
   millrace run --shell --command 'sort | uniq -c' 'books/**/*.txt' \
@@ -112,7 +112,7 @@ func addRunFlags(cmd *cobra.Command) *runOptions {
 // addResourceFlags adds the flags that limit a job in this process.
 func addResourceFlags(cmd *cobra.Command) *runOptions {
 	o, f := &runOptions{}, settings.Flags{FlagSet: cmd.Flags()}
-	f.Count(&o.Slots, "slots", "all cores", 1, "run this many batches at once")
+	f.Count(&o.Slots, "slots", "all cores, or as many as -j needs", 1, "run this many batches at once")
 	f.Bytes(&o.MemoryBytes, "max-memory", "70% of free memory, at most 768MiB", 1, "the memory limit for batches")
 	return o
 }
@@ -184,6 +184,7 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) error {
 // runHere gives this process to a job, and runs it. The reporter gets the job's events and result.
 func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
 	o.MemoryBytes = cmp.Or(o.MemoryBytes, job.Spec.GetLimits().GetMaxMemoryBytes())
+	o.AddSlots = o.Slots == 0
 	if err := o.finish(); err != nil {
 		return err
 	}

@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/session"
 )
 
 const (
@@ -42,10 +43,16 @@ const (
 	maxStoreMemory = 16 << 20
 )
 
+// MaxSlots limits Config.Slots.
+const MaxSlots = session.MaxSlots
+
 // Config configures a Cluster.
 type Config struct {
 	// Slots is how many batches run at once.
 	Slots int
+	// Cores replaces Slots for queries and planning, unless it is 0. The other slots are for programs
+	// and functions, which may mostly wait.
+	Cores int
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
 	// Folder holds temporary files, and outputs that don't fit in memory. The folder must exist, and the
@@ -118,7 +125,7 @@ func (c *Cluster) Cancel(cause error) { c.cancel(cause) }
 func Start(config Config) (*Cluster, error) {
 	c := &Cluster{listener: bufconn.Listen(pipeBytes), leads: make(chan struct{}), ended: make(chan error, 3)}
 	c.alive, c.cancel = context.WithCancelCause(context.Background())
-	coordinatorConfig := coordinator.Config{Logger: config.Logger, LoneWorker: true}
+	coordinatorConfig := coordinator.Config{Logger: config.Logger, LoneWorker: true, Cores: config.Cores}
 	if config.Store != nil {
 		c.persist(&coordinatorConfig)
 	} else {
@@ -183,7 +190,7 @@ func (c *Cluster) join(config Config, alone bool) error {
 	c.Client = api.NewClient(forClient)
 	worker, err := agent.New(agent.Config{
 		Alone: alone, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
-		Name: "embedded", Slots: config.Slots,
+		Name: "embedded", Slots: config.Slots, Cores: config.Cores,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console, ProgramOutput: config.ProgramOutput, Force: config.Force,

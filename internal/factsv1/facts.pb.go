@@ -839,7 +839,9 @@ type Settings struct {
 	// The first job in that chain of replacements; 0 for none.
 	Writer uint64 `protobuf:"varint,19,opt,name=writer" json:"writer,omitempty"`
 	// Set if the large fields of the spec and the list of uploads are in the store.
-	Overflow      *StoredSpec `protobuf:"bytes,20,opt,name=overflow" json:"overflow,omitempty"`
+	Overflow *StoredSpec `protobuf:"bytes,20,opt,name=overflow" json:"overflow,omitempty"`
+	// With `once`: the result is deleted only when it exceeds this size. Until then the job can be retried.
+	RetainBytes   int64 `protobuf:"varint,30,opt,name=retain_bytes,json=retainBytes" json:"retain_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1012,6 +1014,13 @@ func (x *Settings) GetOverflow() *StoredSpec {
 		return x.Overflow
 	}
 	return nil
+}
+
+func (x *Settings) GetRetainBytes() int64 {
+	if x != nil {
+		return x.RetainBytes
+	}
+	return 0
 }
 
 // Allowance is a number of records, or a share of all.
@@ -1670,8 +1679,10 @@ func (x *RangePacked) GetObject() string {
 
 // ResultRead: the client has the result up to the end of a range.
 type ResultRead struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Range         *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Range *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
+	// The job keeps the outputs: see Settings.retain_bytes.
+	Retained      bool `protobuf:"varint,2,opt,name=retained" json:"retained,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1711,6 +1722,13 @@ func (x *ResultRead) GetRange() *millracev1.Range {
 		return x.Range
 	}
 	return nil
+}
+
+func (x *ResultRead) GetRetained() bool {
+	if x != nil {
+		return x.Retained
+	}
+	return false
 }
 
 // JobEnded: a job failed or was cancelled. A successful job ends with its last RangeDone.
@@ -2375,7 +2393,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\x89\x06\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xac\x06\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
@@ -2397,7 +2415,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\brequires\x18\x11 \x03(\tR\brequires\x12\x1a\n" +
 	"\breplaces\x18\x12 \x01(\x04R\breplaces\x12\x16\n" +
 	"\x06writer\x18\x13 \x01(\x04R\x06writer\x129\n" +
-	"\boverflow\x18\x14 \x01(\v2\x1d.millrace.facts.v1.StoredSpecR\boverflow\x1a9\n" +
+	"\boverflow\x18\x14 \x01(\v2\x1d.millrace.facts.v1.StoredSpecR\boverflow\x12!\n" +
+	"\fretain_bytes\x18\x1e \x01(\x03R\vretainBytes\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +
@@ -2450,10 +2469,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04cuts\x18\x02 \x03(\x03R\x04cuts\"O\n" +
 	"\vRangePacked\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
-	"\x06object\x18\x02 \x01(\tR\x06object\"6\n" +
+	"\x06object\x18\x02 \x01(\tR\x06object\"R\n" +
 	"\n" +
 	"ResultRead\x12(\n" +
-	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xee\x01\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x1a\n" +
+	"\bretained\x18\x02 \x01(\bR\bretained\"\xee\x01\n" +
 	"\bJobEnded\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12+\n" +

@@ -24,6 +24,8 @@ import (
 type Local struct {
 	// Slots is how many batches run at once.
 	Slots int
+	// AddSlots allows more slots for programs and functions, if the job's concurrency needs them.
+	AddSlots bool
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
 	// Functions are the Go functions that are compiled into this binary, for the job's stages to call.
@@ -93,6 +95,9 @@ func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err 
 		Slots: local.Slots, MemoryBytes: local.MemoryBytes, Folder: folder, Labels: r.spec.GetLabels(),
 		Functions: local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.Store != "",
 		WarmSQL: slices.ContainsFunc(api.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
+	}
+	if slots := r.slots(local); slots > local.Slots {
+		config.Slots, config.Cores, r.summary.Local.Slots = slots, local.Slots, int32(slots)
 	}
 	var stored *storedRun
 	if local.Store != "" && !r.Explain {

@@ -36,6 +36,8 @@ type Config struct {
 	Name string
 	// Slots is how many batches run at once, 1 to session.MaxSlots.
 	Slots int
+	// Cores is the number of threads and of shares of the memory. Default: Slots.
+	Cores int
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
 	// TempDir is the parent of the worker's temporary folder.
@@ -105,6 +107,9 @@ func (c Config) Check() error {
 }
 
 func (c Config) withDefaults() Config {
+	if c.Cores == 0 {
+		c.Cores = c.Slots
+	}
 	if c.TempBytes == 0 {
 		c.TempBytes = DefaultTempBytes
 	}

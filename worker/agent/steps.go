@@ -31,7 +31,7 @@ func (a *Agent) makeRunner() {
 		a.engine.Warm()
 	}
 	a.runner = attempt.NewRunner(attempt.Config{
-		Worker: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp,
+		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp,
 		Roots: c.Roots, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
 		ProgramOutput: c.ProgramOutput,
 	})
@@ -140,7 +140,7 @@ func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fil
 
 func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	return planner.Deps{
-		Functions: a.config.Functions, Threads: a.config.Slots, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
+		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
 		Warm: a.engine.Warm, Roots: a.config.Roots, Uploads: files,
 		Resumable: a.config.Resumable, Begin: a.beginning, TempDir: a.temp.Path(),
 	}

@@ -36,7 +36,7 @@ type jobFlag struct {
 }
 
 // shorthands are the one-letter names of job flags.
-var shorthands = map[string]string{"format": "f", "output": "o"}
+var shorthands = map[string]string{"format": "f", "output": "o", "concurrency": "j"}
 
 // flag adds a command-line flag to f. The flag calls parse to convert its value, and stores the result
 // in a JobSpec field. The parameter path names that field. The placeholder stands for the value in

@@ -154,7 +154,8 @@ func (f *Flags) limits() {
 	f.field("timeout", "limits.batch_timeout", "stop a batch attempt that runs longer than this")
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
 	f.maxBad()
-	f.field("concurrency", "limits.concurrency", "run at most this many batches at once")
+	f.field("concurrency", "limits.concurrency", "run this many calls, programs or batches at once, in the whole job (default: one per slot; 32 for async def)")
+	f.field("speculate", "speculate", "also start a slow batch in an idle slot and use the first result (default: only for queries)")
 }
 
 func (f *Flags) maxBad() {
@@ -165,7 +166,6 @@ func (f *Flags) maxBad() {
 func (f *Flags) AddSharing() {
 	f.field("priority", "priority", "jobs with a higher priority run first; -1000 to 1000 (default 0)")
 	f.field("weight", "weight", "the job's share of slots among your jobs of the same priority (default 1)")
-	f.field("speculate", "speculate", "also start a slow batch on an idle worker and use the first result; =false turns this off")
 	f.field("label", "labels", "run only on workers that have this label (repeatable; all must match)")
 }
 

@@ -73,6 +73,22 @@ func (c *checker) source(spec *pb.JobSpec) {
 	c.inline(s)
 	c.csv(s)
 	c.recordStart(s)
+	if s.GetFormat() == pb.Format_FORMAT_FILES {
+		c.wholeFiles(spec)
+	}
+}
+
+// wholeFiles refuses the options that have no meaning if each file is one record.
+func (c *checker) wholeFiles(spec *pb.JobSpec) {
+	s := spec.GetSource()
+	for _, option := range []presence{
+		{"source.csv", s.GetCsv() != nil}, {"source.encoding", s.GetEncoding() != ""},
+		{"source.compression", s.GetCompression() > pb.Compression_COMPRESSION_NONE}, {"follow", spec.GetFollow() != nil},
+	} {
+		if option.set {
+			c.add(option.field, "can't be used with source.format files", "each file is read once, as it is")
+		}
+	}
 }
 
 func (c *checker) files(s *pb.Source) {
@@ -193,11 +209,11 @@ func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions
 			c.add(join(at+".env", name), "has = in its name", "a name without it")
 		}
 	}
-	if options.GetInputFormat() == pb.Format_FORMAT_PARQUET {
-		c.add(at+".input_format", "is parquet", "lines, csv, json or arrow: a program reads a stream")
+	if f := options.GetInputFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_FILES {
+		c.add(at+".input_format", "is "+ShortName(f), "lines, csv, json or arrow: a program reads a stream")
 	}
-	if options.GetOutputFormat() == pb.Format_FORMAT_PARQUET {
-		c.add(at+".output_format", "is parquet", "lines, csv, json or arrow: a program writes a stream")
+	if f := options.GetOutputFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_FILES {
+		c.add(at+".output_format", "is "+ShortName(f), "lines, csv, json or arrow: a program writes a stream")
 	}
 	if options.GetWarm() {
 		c.warm(at, options)
@@ -217,6 +233,9 @@ func (c *checker) warm(at string, options *pb.CommandOptions) {
 }
 
 func (c *checker) sink(s *pb.Sink) {
+	if s.GetFormat() == pb.Format_FORMAT_FILES {
+		c.add("sink.format", "is files, which is only for input", "lines, csv, json, parquet or arrow")
+	}
 	if s.GetFiles() != nil && s.GetFiles().GetFolder() == "" {
 		c.add("sink.files", "can't be used without sink.files.folder", "name the folder that files go to")
 	}

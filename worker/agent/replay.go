@@ -91,10 +91,14 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 		return fmt.Errorf("the record comes from %s, which its batch did not read", letter.GetFile())
 	}
 	source := lease.GetSplits()[i].GetSource()
+	_, plan := api.Scanned(job)
+	if plan.GetFormat() == pb.Format_FORMAT_FILES {
+		lease.Splits = lease.GetSplits()[i : i+1]
+		return nil
+	}
 	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == pb.Unit_UNIT_RECORDS || isUploaded(job, source) || isUnchanged(source)) {
 		return nil
 	}
-	_, plan := api.Scanned(job)
 	switch as := plan.GetFormat(); {
 	case int64(len(api.LetterRecord(letter))) < letter.GetRecordBytes():
 		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(api.LetterRecord(letter)), letter.GetRecordBytes(), letter.GetFile())

@@ -62,7 +62,7 @@ func tableUnit(s *pb.StagePlan) pb.Unit {
 	switch s.GetScan().GetTable().GetFiles().GetFormat() {
 	case pb.Format_FORMAT_UNSPECIFIED:
 		return pb.Unit_UNIT_UNSPECIFIED
-	case pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW:
+	case pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW, pb.Format_FORMAT_FILES:
 		return pb.Unit_UNIT_ROWS
 	}
 	return pb.Unit_UNIT_BYTES

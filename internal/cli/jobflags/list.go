@@ -86,7 +86,7 @@ func (f *Flags) timeZone() {
 }
 
 func (f *Flags) source() {
-	f.field("format", "source.format", "the input format (detected by default)")
+	f.field("format", "source.format", "the input format (detected by default); with files, each file is one record")
 	f.field("input-compression", "source.compression", "the input compression (detected by default)")
 	f.text("record-start", "source.record_start", "regexp", "read records of several lines; each begins with a line that matches, such as '^>'")
 	f.csv()
@@ -170,8 +170,8 @@ func (f *Flags) AddSharing() {
 }
 
 func (f *Flags) command() {
-	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format", "parquet").inStages(mapperStages)
-	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default lines)", "parquet").inStages(commandStages)
+	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format", "parquet", "files").inStages(mapperStages)
+	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default lines)", "parquet", "files").inStages(commandStages)
 	flag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", parseStatuses).inStages(commandStages)
 	f.field("shell", "stages[].command_options.shell", "run the command with /bin/sh -c, for pipes, redirection and variables").inStages(commandStages)
 	f.field("warm", "stages[].command_options.warm", "reuse one process for many batches; it must read and write Arrow").inStages(commandStages)

@@ -64,6 +64,7 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 		return err
 	}
 	b.last, b.input, b.next = n, in, next
+	b.dropUnusedContent(n.stage)
 	switch n.stage.GetExchange() {
 	case pb.Exchange_EXCHANGE_COLLECT:
 		b.collect("one batch: all outputs of the previous stage are collected")

@@ -29,6 +29,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 		err = p.readJSON(ctx)
 	case pb.Format_FORMAT_LINES:
 		p.plan.Columns = format.LineColumns()[:1]
+	case pb.Format_FORMAT_FILES: // its columns are fixed
 	default:
 		err = p.uniteShapes(ctx)
 	}

@@ -131,6 +131,9 @@ func (p *planner) addFolders(ctx context.Context) {
 // leaveOut drops the files whose name or folders fail a query's condition. One file stays, for
 // the columns.
 func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
+	if p.listed() != nil && format.Find(p.plan.GetColumns(), source.Content) == nil {
+		return nil // no file is opened anyway
+	}
 	var now int64
 	if d.ReadsClock {
 		now = p.clock()
@@ -142,13 +145,17 @@ func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
 	if format.Find(columns, "filename") == nil {
 		columns = slices.Concat(columns, format.LineColumns()[1:2])
 	}
-	for _, c := range columns {
+	listed := p.listed()
+	for _, c := range slices.Concat(columns, listed) {
 		names = append(names, duckdb.QuoteName(c.GetName()))
 	}
 	for i, f := range fragments {
 		values := []string{fmt.Sprint(i)}
 		for _, c := range columns {
 			values = append(values, fmt.Sprintf("CAST(%s AS %s)", sql.PathValue(placeOf(p.spec.GetSource(), f), c.GetName()), c.GetType()))
+		}
+		if listed != nil {
+			values = append(values, duckdb.QuoteString(f.GetName()), fmt.Sprint(f.GetSizeBytes(), "::BIGINT"))
 		}
 		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}

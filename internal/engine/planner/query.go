@@ -137,6 +137,9 @@ func (b *builder) checksMembers() bool {
 // fields, an unknown one makes the record bad. A column that it ignores may have any value, even if a stream
 // converts it, or a batch is stored to be scanned again.
 func (b *builder) findReads(ctx context.Context, query string) (err error) {
+	if b.mayDropContent() {
+		return b.dropUnreadContent(ctx, query)
+	}
 	if !b.flow.source || !b.flow.isText() {
 		return nil
 	}
@@ -261,14 +264,14 @@ func (p *planner) inputTable(columns []*pb.Column) derive.Table {
 func (p *planner) sourceTable(columns []*pb.Column) derive.Table {
 	table := p.inputTable(columns)
 	table.Absent = p.readsNothing()
-	table.Virtual, table.PerFile = p.virtual(), append(format.NamesOf(p.folders), "filename")
+	table.Virtual, table.PerFile = p.virtual(), append(format.NamesOf(slices.Concat(p.folders, p.listed())), "filename")
 	return table
 }
 
 // virtual returns the source's columns that a query may name, though `*` leaves them out. Only
 // text has offsets.
 func (p *planner) virtual() []*pb.Column {
-	if f := p.plan.GetFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW {
+	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
 		return format.LineColumns()[1:2]
 	}
 	return format.LineColumns()[1:]

@@ -14,7 +14,7 @@ import (
 // scanTable begins a stage that splits a table of files into batches.
 func (b *builder) scanTable(t *pb.Table) *pb.StagePlan {
 	stage := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &pb.Scan{Table: withoutFragments(t)}}
-	b.begin(stage, flow{format: t.GetFiles().GetFormat(), columns: t.GetColumns(), table: true})
+	b.begin(stage, flow{format: source.StepFormat(t.GetFiles().GetFormat()), columns: t.GetColumns(), table: true})
 	if b.flow.format == pb.Format_FORMAT_JSON { // as in a table that is read whole
 		b.flow.members = append(format.NamesOf(t.GetColumns()), "")
 	}
@@ -24,7 +24,7 @@ func (b *builder) scanTable(t *pb.Table) *pb.StagePlan {
 // scanInput begins a stage that splits the job's source into batches.
 func (b *builder) scanInput() *pb.StagePlan {
 	stage := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut()}
-	in := flow{format: b.plan.GetFormat(), columns: b.plan.GetColumns(), source: true}
+	in := flow{format: source.StepFormat(b.plan.GetFormat()), columns: b.plan.GetColumns(), source: true}
 	if b.columns != nil {
 		in.columns = b.columns
 	}

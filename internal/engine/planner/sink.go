@@ -95,7 +95,7 @@ func (b *builder) encode(out flow, header bool) {
 }
 
 // resultFormat returns the format that the job asks for, or else the last stage's. Records that become
-// files have the format of their name, or else the source's, or else CSV.
+// files have the format of their name, or else one that suits the source.
 func (b *builder) resultFormat(files bool) pb.Format {
 	if want := b.spec.GetSink().GetFormat(); want != pb.Format_FORMAT_UNSPECIFIED {
 		return want
@@ -106,8 +106,11 @@ func (b *builder) resultFormat(files bool) pb.Format {
 	if f := source.FormatCalled(b.spec.GetSink().GetFiles().GetName()); f > pb.Format_FORMAT_LINES {
 		return f
 	}
-	if f := b.plan.GetFormat(); f != pb.Format_FORMAT_LINES {
-		return f
+	switch b.plan.GetFormat() {
+	case pb.Format_FORMAT_LINES:
+		return pb.Format_FORMAT_CSV
+	case pb.Format_FORMAT_FILES:
+		return pb.Format_FORMAT_PARQUET
 	}
-	return pb.Format_FORMAT_CSV
+	return b.plan.GetFormat()
 }

@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // flow describes the output of the steps so far.
@@ -93,7 +94,7 @@ func (b *builder) isOneBatch() bool {
 
 // build adds the steps of all the user's stages.
 func (p *planner) build(ctx context.Context) (b *builder, err error) {
-	b = &builder{planner: p, flow: flow{format: p.plan.GetFormat(), columns: p.plan.GetColumns(), source: true}}
+	b = &builder{planner: p, flow: flow{format: source.StepFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), source: true}}
 	b.stored = map[string]stored{}
 	b.last = p.graph.source
 	if err := b.addNodes(ctx, p.graph.stages, nil); err != nil {

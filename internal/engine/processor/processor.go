@@ -114,7 +114,7 @@ type Part struct {
 	Fields []string
 	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
-	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file.
+	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file, or of a file that is one record.
 	FromRow, ToRow int64
 	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns; none if it can't be read.
 	Floats func() []string

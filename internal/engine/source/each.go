@@ -28,6 +28,9 @@ func (r *Reader) Each(ctx context.Context, splits []*pb.Split, most int, f func(
 		undivided, err := r.undivided(ctx, splits[i])
 		switch {
 		case err != nil:
+		case r.input.Format == pb.Format_FORMAT_FILES: // the content stays in its file
+			object := format.RowText(pathAndSize(splits[i].GetSource()), 0)
+			err = f(Record{part.Name, 0, object[:min(len(object), most)], int64(len(object))})
 		case undivided:
 			err = r.eachFile(ctx, splits[i], most, f)
 		case part.Open == nil:

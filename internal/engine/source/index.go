@@ -65,5 +65,5 @@ func every(f *pb.Fragment, n int64) {
 }
 
 func isText(f pb.Format) bool {
-	return f != pb.Format_FORMAT_PARQUET && f != pb.Format_FORMAT_ARROW
+	return f != pb.Format_FORMAT_PARQUET && StepFormat(f) != pb.Format_FORMAT_ARROW
 }

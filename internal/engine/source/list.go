@@ -32,7 +32,12 @@ func List(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error
 	if err != nil {
 		return nil, err
 	}
-	return list, o.each(ctx, len(list), func(i int) error {
+	return list, o.measureAll(ctx, list)
+}
+
+// measureAll gives sizes and times to the fragments that lack them.
+func (o Options) measureAll(ctx context.Context, list []*pb.Fragment) error {
+	return o.each(ctx, len(list), func(i int) error {
 		if list[i].GetExtent() > 0 {
 			return nil
 		}

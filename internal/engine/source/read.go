@@ -40,6 +40,7 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 // Input returns the input of a step that reads the splits.
 func (r *Reader) Input(splits []*pb.Split) processor.Input {
 	in := r.input
+	in.Format = StepFormat(in.Format)
 	in.Parts, in.Folder = r.Parts(splits), r.options.Uploads.Folder()
 	return in
 }
@@ -83,6 +84,8 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 			defer file.Close()
 			return format.ParquetFloats(io.NewSectionReader(file, 0, f.GetSizeBytes()))
 		}
+	case r.input.Format == pb.Format_FORMAT_FILES:
+		p.ToRow = 1
 	case r.input.Format == pb.Format_FORMAT_ARROW: // has records only
 	default:
 		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }

@@ -28,6 +28,9 @@ const rowsPerBatch = 8 << 10
 // records reads the rows of a split in a common schema. It checks before and after that the file is
 // unchanged.
 func (r *Reader) records(ctx context.Context, s *pb.Split, same *commonSchema) processor.Records {
+	if r.input.Format == pb.Format_FORMAT_FILES {
+		return r.fileRecords(ctx, s.GetSource())
+	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := s.GetSource()
 		in, err := openChecked(f, r.options)

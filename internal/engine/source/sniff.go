@@ -47,6 +47,9 @@ const longPeekSize = 256 << 10
 // The first bytes show Parquet and Arrow. For text, the extension gives the format, or else
 // FormatOfText does.
 func Sniff(ctx context.Context, src *pb.Source, fragments []*pb.Fragment, o Options) (*Sniffed, error) {
+	if src.GetFormat() == pb.Format_FORMAT_FILES {
+		return sniffFiles(ctx, fragments, o)
+	}
 	s := &sniffer{ctx: ctx, source: src, fragments: fragments, options: o, traits: make([]traits, len(fragments))}
 	if s.Format = src.GetFormat(); src.GetRecordStart() != "" {
 		s.Format = pb.Format_FORMAT_LINES

@@ -135,6 +135,9 @@ func MaxRecordBytes(src *pb.Source) int64 {
 	if src != nil && src.MaxRecordBytes != nil {
 		return src.GetMaxRecordBytes()
 	}
+	if src.GetFormat() == pb.Format_FORMAT_FILES {
+		return api.DefaultFileBytes
+	}
 	return api.DefaultRecordBytes
 }
 

@@ -48,8 +48,8 @@ func relist(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error)
 	if err != nil {
 		return nil, err
 	}
-	if t.GetFiles().GetFormat() == pb.Format_FORMAT_ARROW { // its reader needs the record batches
-		_, err = Sniff(ctx, &pb.Source{Format: pb.Format_FORMAT_ARROW}, fragments, o)
+	if f := t.GetFiles().GetFormat(); StepFormat(f) == pb.Format_FORMAT_ARROW { // its reader needs the record batches
+		_, err = Sniff(ctx, &pb.Source{Format: f}, fragments, o)
 		return fragments, err
 	}
 	planned := map[string]pb.Compression{}

@@ -3,6 +3,7 @@ package output
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/api"
@@ -23,7 +24,9 @@ const (
 // Formats lists all values of Writer.Format.
 func Formats() []string { return append(jobFormats(), Table) }
 
-func jobFormats() []string { return api.ShortNames(pb.Format(0).Descriptor()) }
+func jobFormats() []string {
+	return slices.DeleteFunc(api.ShortNames(pb.Format(0).Descriptor()), func(name string) bool { return parseFormat(name) == pb.Format_FORMAT_FILES })
+}
 
 // parseFormat converts a name such as "csv" to a pb.Format. It returns FORMAT_UNSPECIFIED for an unknown
 // name.

@@ -41,7 +41,7 @@ type placeQueue struct {
 	spans []span
 }
 
-// addRows queues the places of the rows of Parquet files.
+// addRows queues the places of the parts that know their rows.
 func (q *placeQueue) addRows(parts []processor.Part) {
 	for _, p := range parts {
 		q.spans = append(q.spans, span{format.Rows{File: p.Name, First: p.FromRow}, 0, int(max(p.ToRow-p.FromRow, 0))})

@@ -50,7 +50,7 @@ func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Inpu
 	if len(r.columns) == 0 {
 		r.columns = in.Columns
 	}
-	if q.step.GetQuery() == Table && in.Format == pb.Format_FORMAT_PARQUET {
+	if q.step.GetQuery() == Table && (in.Format == pb.Format_FORMAT_PARQUET || in.Format == pb.Format_FORMAT_ARROW) {
 		r.places.addRows(in.Parts)
 	}
 	return r.locate(ctx, r.failure(ctx, r.batch(ctx)))

@@ -1,0 +1,69 @@
+package planner
+
+import (
+	"context"
+	"regexp"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// In the format files, the column content leaves the plan if the source's only reader doesn't use it.
+
+// mayDropContent reports whether the next step is the only reader of a source in the format files.
+func (b *builder) mayDropContent() bool {
+	return b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_FILES && b.graph.source.readers == 1
+}
+
+func withoutContent(columns []*pb.Column) []*pb.Column {
+	return slices.DeleteFunc(slices.Clone(columns), func(c *pb.Column) bool { return c.GetName() == source.Content })
+}
+
+// listed returns the columns path and size of the format files; nil for other formats.
+// A condition on them leaves files out.
+func (p *planner) listed() []*pb.Column {
+	if p.plan.GetFormat() != pb.Format_FORMAT_FILES {
+		return nil
+	}
+	return withoutContent(p.plan.GetColumns())
+}
+
+// dropUnreadContent drops the content if a query's answer doesn't depend on it. The query sees NULL.
+func (b *builder) dropUnreadContent(ctx context.Context, query string) error {
+	unread, err := derive.Unread(ctx, b.queries, query, b.sourceTable(b.flow.columns))
+	if slices.Contains(unread, source.Content) {
+		b.plan.Columns = withoutContent(b.plan.GetColumns())
+	}
+	return err
+}
+
+// dropUnusedContent drops the content unless a stage's program or function uses it.
+func (b *builder) dropUnusedContent(s *pb.Stage) {
+	if !b.mayDropContent() || b.usesContent(s) {
+		return
+	}
+	b.plan.Columns, b.columns, b.flow.columns = withoutContent(b.plan.GetColumns()), withoutContent(b.columns), withoutContent(b.flow.columns)
+	if path, _, ok := api.SplitPython(s.GetPython()); ok {
+		b.source.Note(api.SkipNotePrefix + "the column content, because " + path + " doesn't have that word")
+	}
+}
+
+var contentWord = regexp.MustCompile(`\b` + source.Content + `\b`)
+
+// usesContent reports whether a stage may use the column content.
+func (b *builder) usesContent(s *pb.Stage) bool {
+	switch {
+	case s.GetPython() != "":
+		return contentWord.MatchString(s.GetPythonOptions().GetModule())
+	case s.GetCommand() != "": // text has no place for bytes
+		return commandOptions(s.GetCommandOptions(), b.flow.format).GetInputFormat() == pb.Format_FORMAT_ARROW
+	case s.GetFunction() != "":
+		info, _ := b.function(s.GetFunction())
+		return info.Record == nil || format.Find(info.Record, source.Content) != nil
+	}
+	return true
+}

@@ -1,0 +1,91 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"io"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// In the format files, each file is a fragment with one position. Steps get it as a part with one
+// Arrow record, so the reader holds one file at a time.
+
+// Content is the column with a file's bytes. Files are opened only if the plan has this column.
+const Content = "content"
+
+func fileColumns() []*pb.Column {
+	return []*pb.Column{{Name: "path", Type: "VARCHAR"}, {Name: "size", Type: "BIGINT"}, {Name: Content, Type: "BLOB"}}
+}
+
+var withContent, withoutContent = format.SchemaOf(fileColumns()), format.SchemaOf(fileColumns()[:2])
+
+// sniffFiles is Sniff for the format files. It opens no file.
+func sniffFiles(ctx context.Context, fragments []*pb.Fragment, o Options) (*Sniffed, error) {
+	err := o.measureAll(ctx, fragments)
+	for _, f := range fragments {
+		f.Unit, f.Extent, f.Records, f.Compression = pb.Unit_UNIT_ROWS, 1, 1, pb.Compression_COMPRESSION_NONE
+	}
+	return &Sniffed{Format: pb.Format_FORMAT_FILES, Columns: fileColumns()}, err
+}
+
+// StepFormat returns the format in which steps get the records of a source.
+func StepFormat(f pb.Format) pb.Format {
+	if f == pb.Format_FORMAT_FILES {
+		return pb.Format_FORMAT_ARROW
+	}
+	return f
+}
+
+// fileRecords yields the one record of a file.
+func (r *Reader) fileRecords(ctx context.Context, f *pb.Fragment) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		if err := ctx.Err(); err != nil {
+			yield(nil, err)
+		} else if format.Find(r.input.Columns, Content) == nil {
+			yield(pathAndSize(f), nil)
+		} else {
+			yield(r.readFile(f))
+		}
+	}
+}
+
+// pathAndSize returns a file's record without its content.
+func pathAndSize(f *pb.Fragment) arrow.RecordBatch {
+	size := oneValue(arrow.PrimitiveTypes.Int64, arrow.GetBytes([]int64{f.GetSizeBytes()}))
+	return array.NewRecordBatch(withoutContent, []arrow.Array{oneValue(arrow.BinaryTypes.String, []byte(f.GetName())), size}, 1)
+}
+
+// readFile returns a file's record with its content.
+func (r *Reader) readFile(f *pb.Fragment) (arrow.RecordBatch, error) {
+	if size, most := f.GetSizeBytes(), r.input.MaxRecordBytes; size > most {
+		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA,
+			"%s has %d bytes, and a record may have %d: raise --max-record, or use the column path instead of content", f.GetPath(), size, most)
+	}
+	file, err := openChecked(f, r.options)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	content := make([]byte, f.GetSizeBytes())
+	_, err = io.ReadFull(section(file, f.GetSizeBytes()), content)
+	if err = cmp.Or(verify(file, f), err); err != nil {
+		return nil, err
+	}
+	return array.NewRecordBatch(withContent, append(pathAndSize(f).Columns(), oneValue(arrow.BinaryTypes.Binary, content)), 1), nil
+}
+
+// oneValue returns an array with one value. Unlike a builder, it doesn't copy the bytes.
+func oneValue(t arrow.DataType, value []byte) arrow.Array {
+	buffers := []*memory.Buffer{nil}
+	if arrow.IsBinaryLike(t.ID()) {
+		buffers = append(buffers, memory.NewBufferBytes(arrow.GetBytes([]int32{0, int32(len(value))})))
+	}
+	return array.MakeFromData(array.NewData(t, 1, append(buffers, memory.NewBufferBytes(value)), nil, 0, 0))
+}

@@ -2,6 +2,8 @@ package api
 
 import (
 	"cmp"
+	"path/filepath"
+	"regexp"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -30,6 +32,21 @@ func SplitPython(function string) (path, name string, ok bool) {
 	}
 	path, name = function[:colon], function[colon+1:]
 	return path, name, name != "" && !strings.ContainsAny(name, " /\\()")
+}
+
+// PythonPackage finds a folder above a module that the module's text imports as a package, as
+// pkg/job.py does with `import pkg.util`. It returns that folder's parent and name, or empty strings.
+func PythonPackage(path, text string) (root, name string) {
+	for folder := filepath.Dir(path); folder != filepath.Dir(folder); folder = filepath.Dir(folder) {
+		name := filepath.Base(folder)
+		if !strings.Contains(text, name) {
+			continue
+		}
+		if imports, _ := regexp.MatchString(`(?m)^[ \t]*(?:from|import(?: .*,)?) +`+regexp.QuoteMeta(name)+`\b`, text); imports {
+			return filepath.Dir(folder), name
+		}
+	}
+	return "", ""
 }
 
 // PythonInterpreter returns the interpreter for a Python stage.

@@ -141,6 +141,9 @@ func (c *Calls) Overdue() bool {
 // HandBack ends an overdue batch before a record that has had no call.
 func (c *Calls) HandBack(next Mark) { c.locked(func() { c.report.Stop = &next }) }
 
+// Repeated counts records that had more than one call. Unlike Retried, it leaves the pauses alone.
+func (c *Calls) Repeated(records int64) { c.locked(func() { c.report.Repeated += records }) }
+
 // SlowCall is the duration from which a running call is reported with Slow.
 const SlowCall = time.Second
 

@@ -18,8 +18,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// WriteArrow writes a batch as one Arrow IPC stream. The schema's metadata has the batch's
+// NewArrowWriter starts an Arrow IPC stream for a program. The schema's metadata has the batch's
 // environment variables, in lowercase.
+func NewArrowWriter(a *processor.Attempt, in processor.Input, schema *arrow.Schema, to io.Writer) *ipc.Writer {
+	metadata := map[string]string{}
+	for name, value := range variables(a, in) {
+		metadata[strings.ToLower(name)] = value
+	}
+	return ipc.NewWriter(to, ipc.WithSchema(arrow.NewSchema(schema.Fields(), new(arrow.MetadataFrom(metadata)))))
+}
+
+// WriteArrow writes a batch as one Arrow IPC stream.
 func WriteArrow(ctx context.Context, a *processor.Attempt, in processor.Input, to io.Writer) error {
 	buffer := bufio.NewWriterSize(to, copyBytes)
 	var stream *ipc.Writer
@@ -28,11 +37,7 @@ func WriteArrow(ctx context.Context, a *processor.Attempt, in processor.Input, t
 			return err
 		}
 		if stream == nil {
-			metadata := map[string]string{}
-			for name, value := range variables(a, in) {
-				metadata[strings.ToLower(name)] = value
-			}
-			stream = ipc.NewWriter(buffer, ipc.WithSchema(arrow.NewSchema(batch.Schema().Fields(), new(arrow.MetadataFrom(metadata)))))
+			stream = NewArrowWriter(a, in, batch.Schema(), buffer)
 		}
 		if err := stream.Write(batch); err != nil {
 			return err
@@ -89,27 +94,11 @@ func (p *program) explainArrow(err error) error {
 	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s should write an Arrow IPC stream to its standard output: %v", p.name, err)
 }
 
-// arrowTalk sends a batch to a warm program as an Arrow IPC stream, and receives another.
-type arrowTalk struct {
-	*program
-	ctx     context.Context
-	attempt *processor.Attempt
-	in      processor.Input
-	out     processor.Output
-}
-
-func (p *program) arrowTalk(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) Talk {
-	return &arrowTalk{p, ctx, a, in, out}
-}
-
-// Send writes the batch.
-func (t *arrowTalk) Send(to io.Writer, _ bool) error { return WriteArrow(t.ctx, t.attempt, t.in, to) }
-
-// Receive passes the records of the answer on.
-func (t *arrowTalk) Receive(from *bufio.Reader) error {
-	err := CopyArrow(from, t.out)
+// receive passes on a warm program's answer to one batch.
+func (p *program) receive(from io.Reader, out processor.Output) error {
+	err := CopyArrow(from, out)
 	if err == errNoStream {
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended its output without an answer to a batch", t.name)
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended its output without an answer to a batch", p.name)
 	}
-	return t.explainArrow(err)
+	return p.explainArrow(err)
 }

@@ -17,7 +17,7 @@ import (
 func New(step *pb.CommandStep, in *box.Box) processor.Step {
 	p := newProgram(step, in)
 	if step.GetOptions().GetWarm() {
-		return &warm{program: p, talk: p.arrowTalk}
+		return &warm{program: p}
 	}
 	return p
 }

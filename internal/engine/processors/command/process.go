@@ -36,6 +36,7 @@ type process struct {
 	cell   *box.Cell
 	state  *os.ProcessState // set by wait
 	report *report
+	cursor *cursor // may be nil
 
 	// finish sets these if the program reached a limit.
 	lacksMemory, lacksProcesses bool
@@ -204,6 +205,7 @@ func (p *process) finish() {
 }
 
 func (p *process) close() {
+	p.cursor.close()
 	for _, f := range []*os.File{p.stdin, p.stdout.File, p.stderr} {
 		if f != nil {
 			f.Close()

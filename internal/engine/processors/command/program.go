@@ -30,6 +30,8 @@ type program struct {
 	base    func() []string        // the part of the environment that all batches share
 	guarded sync.Once              // holdGuard was called
 	guard   func()                 // releases the guard
+
+	hasCursor bool // each process gets a cursor
 }
 
 func newProgram(step *pb.CommandStep, in *box.Box) *program {
@@ -190,11 +192,21 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File)
 	if err != nil {
 		return nil, errors.Join(processor.Unable("%s can't be run: %v", p.name, err), cell.Close())
 	}
+	var at *cursor
+	if p.hasCursor {
+		at = &cursor{}
+		if err := at.open(a, command); err != nil {
+			command.Close()
+			return nil, errors.Join(err, cell.Close())
+		}
+	}
 	proc, err := startProcess(cell, command, folder, file, &report{attempt: a})
 	if err != nil {
+		at.close()
 		return nil, errors.Join(startFailure(p.name, err), cell.Close())
 	}
 	proc.mark = mark
+	proc.cursor = at
 	return proc, nil
 }
 

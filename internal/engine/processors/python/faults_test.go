@@ -2,8 +2,6 @@ package python
 
 import (
 	"bytes"
-	"context"
-	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -89,7 +87,7 @@ def parse(line):
 `, nil)
 	f.most = 2
 	f.gives(lines("1\n2\n1\n"), "{\"i\":0}\n{\"i\":0}\n")
-	f.fails(lines("100000"), retryable, "raised BadRecord: not one after results that can't be taken back")
+	f.gives(lines("1\n100000\n1\n"), "{\"i\":0}\n{\"i\":0}\n")
 }
 
 func TestResultsThatCantBeWritten(t *testing.T) {
@@ -135,7 +133,7 @@ func TestModulesThatCantBeUsed(t *testing.T) {
 		"def parse(line:\n":                   {fatal, "clean.py\", line 1\n    def parse(line:\n"},
 		"def pars(line): pass\nclass X: pass": {fatal, "clean.py has no function parse: it has pars, X"},
 		"parse = 5":                           {fatal, "is not a function, but a value of type int"},
-		"async def parse(line): return line":  {fatal, "is asynchronous"},
+		"class parse: pass":                   {fatal, "has no method __call__"},
 		"import no_such_module\n":             {unable, "ModuleNotFoundError: No module named 'no_such_module'"},
 		"1 / 0\n":                             {fatal, "ZeroDivisionError"},
 		"open('/no/such/model')\n":            {retryable, "FileNotFoundError"},
@@ -154,8 +152,8 @@ def parse(line):
     eval(line)
     return line
 `, nil)
-	f.fails(lines("0\nos._exit(3)"), retryable, "the Python function parse of clean.py exited with status 3", "about to os._exit(3)")
-	f.fails(lines("0\nos._exit(0)"), retryable, "ended its process in the middle of a batch")
+	f.fails(lines("0\nos._exit(3)"), retryable, "the Python function parse of clean.py failed in a.txt at offset 102: its process exited with status 3", "about to os._exit(3)")
+	f.fails(lines("0\nos._exit(0)"), retryable, "its process ended without an answer")
 	killed := f.fails(lines("os.kill(os.getpid(), signal.SIGKILL)"), pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL, "killed by SIGKILL")
 	if killed.GetSignal() != "SIGKILL" {
 		t.Errorf("%v", killed)
@@ -163,33 +161,6 @@ def parse(line):
 	f.fails(lines("os.kill(os.getpid(), signal.SIGSEGV)"), pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL, "Segmentation fault", "in parse")
 	f.gives(lines("input() if 0 else 1\nos.write(1, b'x')\nos.system('echo y')\nsys.stdin.read()\n"),
 		"{\"line\":\"input() if 0 else 1\"}\n{\"line\":\"os.write(1, b'x')\"}\n{\"line\":\"os.system('echo y')\"}\n{\"line\":\"sys.stdin.read()\"}\n")
-}
-
-func TestEndlessFunctionIsStopped(t *testing.T) {
-	f := module(t, `
-def parse(line):
-    while True:
-        yield line
-`, nil)
-	ctx, cancel := context.WithCancelCause(t.Context())
-	stop := errors.New("its time is over")
-	out := &stopping{call: f, stop: func() { cancel(stop) }}
-	if err := f.Run(ctx, f.attempt(), lines("x"), out); !errors.Is(err, stop) {
-		t.Errorf("got %v", err)
-	}
-}
-
-// stopping is an output that ends the batch once it has some.
-type stopping struct {
-	*call
-	stop func()
-}
-
-func (s *stopping) Write(p []byte) (int, error) {
-	if s.rows += int64(len(p)); s.rows > 10<<20 {
-		s.stop()
-	}
-	return len(p), nil
 }
 
 func TestHugeRecords(t *testing.T) {

@@ -9,14 +9,15 @@ package python
 
 import (
 	"cmp"
-	"context"
 	_ "embed"
 	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -25,13 +26,34 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 )
 
-//go:embed runner.py
-var runner string
+// The parts of the program that calls a function.
+var (
+	//go:embed runner.py
+	valuesCode string
+	//go:embed calls.py
+	callsCode string
+	//go:embed batches.py
+	batchesCode string
+	//go:embed shared.py
+	sharedCode string
+)
+
+// runner returns the program for a step. Each process compiles it, so it has only the needed parts.
+func runner(step *pb.PythonStep) string {
+	code := valuesCode + callsCode
+	if step.GetOptions().GetBatches() {
+		code += batchesCode
+	}
+	if api.SharesProcess(step.GetFunction(), step.GetOptions()) {
+		return code + sharedCode + "main(Shared)"
+	}
+	return code + "main(Serial)"
+}
 
 // Command returns the program that a step runs, for the check of --allow-command.
 func Command(step *pb.PythonStep) *pb.CommandStep {
 	interpreter := api.PythonInterpreter(step.GetOptions())
-	return &pb.CommandStep{Argv: []string{interpreter, "-c", runner}, Options: &pb.CommandOptions{Warm: true}}
+	return &pb.CommandStep{Argv: []string{interpreter, "-c", runner(step)}, Options: &pb.CommandOptions{Warm: true}}
 }
 
 // Check refuses a module whose text is missing, or doesn't mention the function.
@@ -53,8 +75,8 @@ func Check(step *pb.PythonStep) error {
 	return fmt.Errorf("%s has no function %s: it has %s", path, name, cmp.Or(strings.Join(known, ", "), "none"))
 }
 
-// functions finds the functions of a module.
-var functions = regexp.MustCompile(`(?m)^def (\w+)`)
+// functions finds the functions and classes of a module.
+var functions = regexp.MustCompile(`(?m)^(?:async def|def|class) (\w+)`)
 
 // New makes the step that calls a function, in processes that the box confines.
 func New(step *pb.PythonStep, in *box.Box) processor.Step {
@@ -66,12 +88,17 @@ func New(step *pb.PythonStep, in *box.Box) processor.Step {
 	}
 	path, name, _ := api.SplitPython(step.GetFunction())
 	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
-	f.pace.Store(fewRecords)
 	f.called = "the Python function " + name + " of " + filepath.Base(path)
-	return command.NewWarm(program, f.called, in, func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) command.Talk {
-		return &talk{function: f, ctx: ctx, attempt: a, in: in, out: out}
-	})
+	f.pool, f.grace, f.blockBytes = command.NewPool(program, f.called, in), timeoutGrace, blockBytes
+	f.pace.Store(1)
+	if f.sharesProcess = api.SharesProcess(step.GetFunction(), f.options); f.sharesProcess {
+		f.blockBytes, f.joining, f.aloneSlots = sharedBlockBytes, make(chan struct{}, 1), make(chan struct{}, mostAlone)
+	}
+	return f
 }
+
+// Close ends the processes.
+func (f *function) Close() error { return f.pool.Close() }
 
 // activated returns the interpreter of the active virtual environment, if there is one.
 func activated(interpreter string) string {
@@ -84,7 +111,7 @@ func activated(interpreter string) string {
 	return interpreter
 }
 
-// function describes the function of a step.
+// function is the step that calls a function.
 type function struct {
 	path, name string
 	called     string // in messages
@@ -92,5 +119,19 @@ type function struct {
 	options    *pb.PythonOptions
 	columns    []*pb.Column // of the results, if the stage declares them
 	asJSON     bool         // undeclared results are written as JSON lines
-	pace       atomic.Int64 // how many records go into a block
+
+	pool       command.Pool
+	grace      time.Duration // timeoutGrace, except in tests
+	blockBytes int           // the size at which a block of pickled records ends
+	pace       atomic.Int64  // how many records go into a request
+	logged     atomic.Bool   // a failed call is in the log
+
+	sharesProcess bool
+	joining       chan struct{} // full while a batch finds or starts the shared process
+	aloneSlots    chan struct{} // has an item for each call in requestAlone
+	mu            sync.Mutex
+	common        *process // the shared process; nil while no batch uses it
 }
+
+// takesWholeBatch reports whether the function gets each batch in one call.
+func (f *function) takesWholeBatch() bool { return f.options.GetBatches() && f.options.GetSize() == 0 }

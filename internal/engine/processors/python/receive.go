@@ -1,155 +1,176 @@
 package python
 
 import (
-	"bufio"
 	"bytes"
-	"encoding/binary"
-	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
+	"os"
+	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 )
 
-// answer reads the frames that the process writes for one batch. As an io.Reader it gives the
-// Arrow stream in them.
-type answer struct {
-	*talk
-	from    *bufio.Reader
-	results results
-	frame   bytes.Buffer
-	left    int64 // bytes of the current Arrow frame
-	failure error // an exception that the process survives
-	end     error // why no frame follows; io.EOF after a complete answer
-}
-
-// Receive writes the function's results to the output.
-func (t *talk) Receive(from *bufio.Reader) error {
-	a, tables := &answer{talk: t, from: from, results: &jsonLines{write: t.out.Write, skip: t.skipResult}}, t.out
+// openResults chooses how the function's results reach the output.
+func (t *talk) openResults() error {
+	t.results, t.tables = &jsonLines{write: t.out.Write, skip: t.skipResult}, &sameColumns{Output: t.out, talk: t}
 	if len(t.columns) > 0 {
 		d, err := newDeclared(t)
-		if err != nil {
-			return err
-		}
-		a.results, tables = d, declaredTables{t.out, d}
-	} else if !t.asJSON {
-		u := newUndeclared(t)
-		defer u.close()
-		a.results = u
+		t.results, t.tables = d, declaredTables{t.out, d}
+		return err
 	}
-	if t.options.GetBatches() {
-		if err := command.CopyArrow(a, tables); err != nil && a.end == nil {
-			return fmt.Errorf("pass on the result of %s: %w", t.called, err)
-		}
-	}
-	for a.end == nil {
-		a.end = a.next()
-	}
-	switch {
-	case errors.As(a.end, new(unwritable)):
-		return processor.Fatal("the result of %s can't be written: %v", a.called, a.end)
-	case a.end != io.EOF:
-		return a.end
-	case a.failure != nil:
-		return command.Survived{Failure: a.failure}
-	}
-	return a.results.finish()
-}
-
-// Read reads the Arrow stream; io.EOF at the answer's end.
-func (a *answer) Read(p []byte) (int, error) {
-	for a.left == 0 && a.end == nil {
-		a.end = a.next()
-	}
-	if a.end != nil {
-		return 0, a.end
-	}
-	n, err := a.from.Read(p[:min(int64(len(p)), a.left)])
-	if a.left -= int64(n); err != nil {
-		return n, a.cutOff()
-	}
-	return n, nil
-}
-
-// next handles the next frame. Of an Arrow frame it reads only the header.
-func (a *answer) next() error {
-	var header [headerBytes]byte
-	_, err := a.from.Discard(int(a.left))
-	if a.left = 0; err == nil {
-		_, err = io.ReadFull(a.from, header[:])
-	}
-	kind, size := header[0], int64(binary.LittleEndian.Uint32(header[1:]))
-	if a.frame.Reset(); err == nil && kind != 'A' {
-		_, err = io.CopyN(&a.frame, a.from, size)
-	}
-	if err != nil {
-		return a.cutOff()
-	}
-	switch kind {
-	case 'A':
-		a.left = size
-	case 'R':
-		return a.results.add(a.frame.Bytes())
-	case 'D':
-		a.done()
-	case 'B', 'F':
-		return a.report(kind == 'B')
-	case 'E':
-		return io.EOF
-	default:
-		return fmt.Errorf("%s: its process wrote the unknown frame %q", a.called, kind)
+	if !t.asJSON {
+		t.results = newUndeclared(t)
 	}
 	return nil
 }
 
-// cutOff is the error for an incomplete answer. The process's exit status may replace it.
-func (a *answer) cutOff() error {
-	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended its process in the middle of a batch", a.called)
-}
-
-// exception is the content of a frame for a bad record or a failure.
-type exception struct {
-	Kind    string
-	Message string
-	Record  json.RawMessage // a line or a row
-	Number  int             // of the record in its block
-	Stays   bool            // the process can take another batch
-}
-
-// report sets a bad record aside, or returns a failure.
-func (a *answer) report(isBad bool) error {
-	var e exception
-	err := new(decoder).each(a.frame.Bytes(), func(v *value) error { return json.Unmarshal(v.appendJSON(nil), &e) })
+// passOn writes the results of the finished calls to the output.
+func (t *talk) passOn() error {
+	held := t.held
+	if t.held = nil; held == nil {
+		return nil
+	}
+	defer held.close()
+	if !t.options.GetBatches() || held.valid == 0 {
+		return held.each(t.results.add)
+	}
+	err := held.err
+	if err == nil {
+		err = command.CopyArrow(held.reader(), t.tables)
+	}
 	if err != nil {
-		return fmt.Errorf("%s: read from its process: %v", a.called, err)
+		return fmt.Errorf("pass on the result of %s: %w", t.called, err)
 	}
-	class := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
-	switch e.Kind {
-	case "fatal":
-		class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
-	case "unable":
-		class = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
-	}
-	if len(e.Record) == 0 {
-		return processor.Fail(class, "%s failed: %s", a.called, e.Message)
-	}
-	record := string(e.Record)
-	_ = json.Unmarshal(e.Record, &record) // a line loses its quotes, and a row stays JSON
-	file, offset := a.place(e.Number)
-	bad := format.NewBadRecord(file, offset, []byte(record), e.Message)
-	if isBad {
-		return a.attempt.Skip(bad)
-	}
-	f := processor.Fail(class, "%s failed%s: %s", a.called, format.Where(file, offset), e.Message)
-	f.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
-	if !e.Stays {
-		return f
-	}
-	a.failure = f
-	a.failed.Store(true)
 	return nil
+}
+
+func (t *talk) finishResults() error {
+	if err := t.passOn(); err != nil {
+		return err
+	}
+	if s, ok := t.tables.(*sameColumns); ok && s.schema != nil && !s.written {
+		return t.out.WriteRecords(processor.None(s.schema))
+	}
+	return t.results.finish()
+}
+
+func (t *talk) closeResults() {
+	if t.held != nil {
+		t.held.close()
+	}
+	if u, ok := t.results.(*undeclared); ok {
+		u.close()
+	}
+}
+
+// sameColumns gives the tables of all calls in a batch the columns of the first one that has rows.
+type sameColumns struct {
+	processor.Output
+	talk    *talk
+	schema  *arrow.Schema
+	written bool
+}
+
+// WriteRecords writes a table that has rows.
+func (s *sameColumns) WriteRecords(table arrow.RecordBatch) error {
+	if !s.written {
+		s.schema = table.Schema()
+	}
+	if table.NumRows() == 0 {
+		return nil
+	}
+	s.written = true
+	columns, same := make([]arrow.Array, table.NumCols()), int(table.NumCols()) == s.schema.NumFields()
+	for i := 0; same && i < len(columns); i++ {
+		var err error
+		columns[i], err = format.Cast(s.talk.ctx, table.Column(i), s.schema.Field(i).Type)
+		same = err == nil && table.ColumnName(i) == s.schema.Field(i).Name
+	}
+	if !same {
+		return processor.Fatal("%s returned the columns (%s), and then (%s): return the same types in each call, or declare them with --columns",
+			s.talk.called, listColumns(s.schema), listColumns(table.Schema()))
+	}
+	return s.Output.WriteRecords(array.NewRecordBatch(s.schema, columns, table.NumRows()))
+}
+
+func listColumns(schema *arrow.Schema) string {
+	var columns []string
+	for _, f := range schema.Fields() {
+		columns = append(columns, f.Name+" "+format.TypeName(f.Type))
+	}
+	return strings.Join(columns, ", ")
+}
+
+// spool holds the results of one request until the answer says how much of them is valid. Pieces
+// beyond spoolBytes go to a file.
+type spool struct {
+	tempDir func() (string, error)
+	memory  [][]byte
+	file    *os.File
+	sizes   []int // of the pieces in the file
+	bytes   int64
+	valid   int64 // bytes that come from calls that succeeded
+	err     error
+}
+
+func (s *spool) add(piece []byte) {
+	if s.bytes += int64(len(piece)); s.bytes <= spoolBytes {
+		s.memory = append(s.memory, piece)
+		return
+	}
+	if s.file == nil && s.err == nil {
+		var folder string
+		if folder, s.err = s.tempDir(); s.err == nil {
+			s.file, s.err = os.CreateTemp(folder, "results")
+		}
+	}
+	if s.err == nil {
+		_, s.err = s.file.Write(piece)
+		s.sizes = append(s.sizes, len(piece))
+	}
+}
+
+// each calls f with the valid part of each piece.
+func (s *spool) each(f func(piece []byte) error) error {
+	left, err := s.valid, s.err
+	take := func(piece []byte) {
+		if err == nil && left > 0 {
+			err = f(piece[:min(int64(len(piece)), left)])
+			left -= int64(len(piece))
+		}
+	}
+	for _, piece := range s.memory {
+		take(piece)
+	}
+	for i, at := 0, int64(0); i < len(s.sizes) && err == nil && left > 0; i++ {
+		piece := make([]byte, s.sizes[i])
+		_, err = s.file.ReadAt(piece, at)
+		at += int64(len(piece))
+		take(piece)
+	}
+	return err
+}
+
+// reader reads all pieces as one stream.
+func (s *spool) reader() io.Reader {
+	var pieces []io.Reader
+	for _, piece := range s.memory {
+		pieces = append(pieces, bytes.NewReader(piece))
+	}
+	if s.file != nil {
+		pieces = append(pieces, io.NewSectionReader(s.file, 0, s.bytes))
+	}
+	return io.MultiReader(pieces...)
+}
+
+func (s *spool) close() {
+	if s.file != nil {
+		s.file.Close()
+		os.Remove(s.file.Name())
+	}
 }

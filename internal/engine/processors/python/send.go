@@ -1,129 +1,228 @@
 package python
 
 import (
-	"io"
-	"time"
+	"cmp"
+	"context"
+	"iter"
+	"math"
+	"sort"
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// sender sends the records of a batch in blocks.
-type sender struct {
-	*talk
-	to    io.Writer
-	frame pickle // of the current block
-	head  int    // the bytes of frame before the first record
-	block block
-}
+const (
+	// A block for a function of records ends at blockRecords or blockBytes.
+	blockRecords, blockBytes = 8192, 256 << 10
+	// sharedBlockBytes replaces blockBytes if hundreds of batches may run at once.
+	sharedBlockBytes = 4 << 10
+)
 
-// sendRecords sends lines as str, and other records as dict.
-func (t *talk) sendRecords(to io.Writer) error {
-	s := &sender{talk: t, to: to}
-	if t.in.Format == pb.Format_FORMAT_LINES {
-		return s.sendLines()
-	}
-	for rows, err := range format.PlacedRecords(t.ctx, t.attempt, t.in) {
-		if err == nil {
-			err = s.sendRows(rows)
+// eachBlock calls f for each block of the input, while it prepares the next one.
+func (t *talk) eachBlock(f func(*block) error) error {
+	ctx, cancel := context.WithCancel(t.ctx)
+	blocks := make(chan *block)
+	c := cutter{function: t.function, ctx: ctx, attempt: t.attempt, in: t.in, emit: func(b *block) error {
+		blocks <- b
+		return context.Cause(ctx)
+	}}
+	var readErr error
+	go func() {
+		defer close(blocks)
+		readErr = chain.Caught(c.cut)
+	}()
+	defer func() {
+		cancel()
+		for b := range blocks {
+			b.release()
 		}
-		if err != nil {
+	}()
+	for {
+		var b *block
+		select {
+		case b = <-blocks:
+		default: // results must not wait for a slow input
+			if err := t.passOn(); err != nil {
+				return err
+			}
+			b = <-blocks
+		}
+		if b == nil {
+			return readErr
+		}
+		err := f(b)
+		if b.release(); err != nil {
 			return err
 		}
 	}
-	return nil
 }
 
-// begin starts a block, whose records may use the values that the prelude memoizes.
-func (s *sender) begin(prelude pickle, place func(key int64) (string, int64)) {
-	s.frame = append(append(append(s.frame[:0], newFrame()...), prelude...), ']', '(')
-	s.head, s.block = len(s.frame), block{place: place}
+// cutter cuts an input into blocks. It runs ahead of the calls, so it counts and skips nothing.
+type cutter struct {
+	*function
+	ctx     context.Context
+	attempt *processor.Attempt
+	in      processor.Input
+	emit    func(*block) error
+
+	next     block                  // the notes for the next block
+	badLines []*processor.BadRecord // that the reader has left out, and no block has yet
 }
 
-// added counts the last record of the frame, and sends the block if it is full.
-func (s *sender) added(key, bytes int64) error {
-	s.block.keys = append(s.block.keys, key)
-	s.block.bytes += bytes
-	if int64(len(s.block.keys)) < s.pace.Load() && len(s.frame) < blockBytes {
-		return nil
+func (c *cutter) cut() error {
+	if c.options.GetBatches() {
+		return c.cutBatches()
 	}
-	return s.flush()
+	return c.cutRecords()
 }
 
-// flush sends the block, and starts another with the same prelude.
-func (s *sender) flush() error {
-	switch {
-	case s.failed.Load():
-		return errFailed
-	case len(s.block.keys) == 0:
-		return nil
-	}
-	s.mu.Lock()
-	if len(s.blocks) == 0 {
-		s.since = time.Now()
-	}
-	s.blocks = append(s.blocks, s.block)
-	s.mu.Unlock()
-	s.block = block{place: s.block.place, keys: make([]int64, 0, len(s.block.keys))}
-	err := send(s.to, 'R', append(s.frame, 'e', '.'))
-	s.frame = s.frame[:s.head]
-	return err
+// flush emits a block with the records.
+func (c *cutter) flush(r records) error {
+	b := c.next
+	b.records, c.next = r, block{}
+	return c.emit(&b)
 }
 
-func (s *sender) sendLines() error {
-	dialect, err := format.DialectOf(s.in)
-	if err != nil {
-		return err
-	}
-	buffer := make([]byte, 64<<10)
-	for _, part := range s.in.Parts {
-		s.begin(nil, func(offset int64) (string, int64) { return part.Name, offset })
-		for lines, err := range format.Blocks(s.ctx, part, dialect, func() []byte { return buffer }) {
-			for err == nil && len(lines.Text) > 0 {
-				size := dialect.End(lines.Text, true)
-				err = s.addLine(part.Name, lines.Offset, reader.TrimLineEnd(lines.Text[:size]))
-				lines = lines.From(size)
-			}
-			if err != nil {
+// rows reads the input as record batches.
+func (c *cutter) rows() iter.Seq2[format.Rows, error] {
+	return format.PlacedRecords(c.ctx, &processor.Attempt{
+		Read: func(_, bytes int64) { c.next.partBytes += bytes },
+		Skip: func(bad *processor.BadRecord) error {
+			c.badLines = append(c.badLines, format.NewBadRecord(bad.File, bad.Offset, bad.Record, bad.Reason))
+			return nil
+		},
+	}, c.in)
+}
+
+// cutRecords pickles lines as str, and other records as dict.
+func (c *cutter) cutRecords() error {
+	if c.in.Format == pb.Format_FORMAT_LINES {
+		for _, part := range c.in.Parts {
+			if err := c.cutLines(part); err != nil {
 				return err
 			}
 		}
-		if err := s.flush(); err != nil {
+		return nil
+	}
+	for rows, err := range c.rows() {
+		if err == nil {
+			err = c.cutRows(rows)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return c.flush(newPickled(nil, format.Rows{}, 0)) // for the bytes of the last part
+}
+
+// isFull reports whether the block must end. A bad record ends it, because that may fail the job.
+func (c *cutter) isFull(p *pickled) bool {
+	return p.len() >= blockRecords || len(p.data)-p.starts[0] >= c.blockBytes || len(c.next.unfit) > 0
+}
+
+func (c *cutter) cutLines(part processor.Part) error {
+	dialect, err := format.DialectOf(c.in)
+	if err != nil {
+		return err
+	}
+	size := int64(c.blockBytes / 4)
+	if part.Bytes > 0 && !part.Compressed {
+		size = min(size, part.Bytes+512) // the last line may reach beyond the part
+	}
+	buffer, file := make([]byte, size), format.Rows{File: part.Name}
+	p := newPickled(nil, file, 0)
+	for lines, err := range format.Blocks(c.ctx, part, dialect, func() []byte { return buffer }) {
+		for err == nil && len(lines.Text) > 0 {
+			end := dialect.End(lines.Text, true)
+			if text := reader.TrimLineEnd(lines.Text[:end]); utf8.Valid(text) {
+				p.data = p.data.text(asString(text))
+				p.starts, p.lines = append(p.starts, len(p.data)), append(p.lines, line{lines.Offset, int64(len(text))})
+			} else {
+				c.next.unfit = []unfit{{format.NewBadRecord(part.Name, lines.Offset, text, "the line isn't UTF-8"), p.len()}}
+			}
+			if lines = lines.From(end); c.isFull(p) {
+				err = c.flush(p)
+				p = newPickled(nil, file, 0)
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return c.flush(p)
+}
+
+func (c *cutter) cutRows(rows format.Rows) error {
+	columns := &columns{}
+	row := columns.dict(rows.Schema().Fields(), rows.Column)
+	if columns.err != nil {
+		return processor.Fatal("%s can't be given the records: %v", c.called, columns.err)
+	}
+	for i, n := 0, int(rows.NumRows()); i < n; {
+		p := newPickled(columns.prelude, rows, i)
+		for ; i < n && !c.isFull(p); i++ {
+			if p.data = row(p.data, i); columns.fault == "" {
+				p.starts = append(p.starts, len(p.data))
+			} else {
+				c.next.unfit, columns.fault = []unfit{{rows.Bad(i, columns.fault), p.len()}}, ""
+			}
+		}
+		if err := c.flush(p); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (s *sender) addLine(file string, offset int64, line []byte) error {
-	if !utf8.Valid(line) {
-		return s.attempt.SkipUnread(format.NewBadRecord(file, offset, line, "the line isn't UTF-8"))
-	}
-	s.frame = s.frame.text(asString(line))
-	return s.added(offset, int64(len(line))+1)
-}
-
-func (s *sender) sendRows(rows format.Rows) (err error) {
-	c := &columns{}
-	row := c.dict(rows.Schema().Fields(), rows.Column)
-	if c.err != nil {
-		return processor.Fatal("%s can't be given the records: %v", s.called, c.err)
-	}
-	s.begin(c.prelude, func(row int64) (string, int64) { return rows.Place(int(row)) })
-	for i := range int(rows.NumRows()) {
-		before := len(s.frame)
-		if s.frame = row(s.frame, i); c.fault == "" {
-			err = s.added(int64(i), 0)
-		} else {
-			err = s.attempt.SkipUnread(rows.Bad(i, c.fault))
-			s.frame, c.fault = s.frame[:before], ""
+// cutBatches makes a block for each call of a function of batches.
+func (c *cutter) cutBatches() error {
+	size := cmp.Or(int(c.options.GetSize()), math.MaxInt)
+	s := &spans{attempt: c.attempt, in: c.in}
+	for rows, err := range c.rows() {
+		if err == nil {
+			s.schema = rows.Schema()
+		}
+		for from := 0; err == nil && from < int(rows.NumRows()); {
+			part := span{rows, from, min(int(rows.NumRows())-from, size-s.count)}
+			c.placeBadLines(part, s.count)
+			rows.Retain()
+			if s.all, s.count, from = append(s.all, part), s.count+part.count, from+part.count; s.count == size {
+				err = c.flush(s)
+				s = &spans{attempt: c.attempt, in: c.in, schema: rows.Schema()}
+			}
 		}
 		if err != nil {
+			s.release()
 			return err
 		}
 	}
-	return s.flush()
+	for _, bad := range c.badLines {
+		c.next.unfit = append(c.next.unfit, unfit{bad, s.count})
+	}
+	if s.schema == nil && c.in.Format == pb.Format_FORMAT_LINES {
+		s.schema = format.SchemaOf(format.LineColumns())
+	} else if s.schema == nil {
+		s.schema = format.SchemaOf(c.in.Columns)
+	}
+	return c.flush(s)
+}
+
+// placeBadLines adds the bad lines before the span's last row to the next block, in which the span
+// starts at the index first.
+func (c *cutter) placeBadLines(part span, first int) {
+	for ; len(c.badLines) > 0; c.badLines = c.badLines[1:] {
+		bad := c.badLines[0]
+		before := sort.Search(part.count, func(i int) bool {
+			file, offset := part.Place(part.from + i)
+			return file != bad.File || offset >= bad.Offset
+		})
+		if before == part.count {
+			return
+		}
+		c.next.unfit = append(c.next.unfit, unfit{bad, first + before})
+	}
 }

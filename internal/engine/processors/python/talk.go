@@ -2,20 +2,17 @@ package python
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
-	"io"
-	"path/filepath"
-	"sync"
-	"sync/atomic"
+	"fmt"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/command"
 )
 
-// talk sends one batch to the function's process, and receives the results. runner.py describes
-// the frames.
+// talk makes the calls of one batch, by the rules of processor.Calls. It has one request open at a
+// time. Meanwhile it passes on the results of the previous request, and prepares the next block.
 type talk struct {
 	*function
 	ctx     context.Context
@@ -23,126 +20,214 @@ type talk struct {
 	in      processor.Input
 	out     processor.Output
 
-	failed atomic.Bool // the function has raised an exception, so the rest is not sent
-	mu     sync.Mutex
-	blocks []block   // sent, and not yet done
-	since  time.Time // when the function began with the first of them
+	process  *process         // nil if the batch has none at the moment
+	alone    bool             // the next request must not share its process
+	results  results          // of a function of records
+	tables   processor.Output // for the results of a function of batches
+	held     *spool           // results of finished calls that are not passed on yet
+	finished int64            // records of the input, including bad ones
 }
 
-// block describes the records of one frame.
-type block struct {
-	keys  []int64 // for each record, the argument of place
-	place func(key int64) (file string, offset int64)
-	bytes int64
-}
-
-const (
-	// A block starts with fewRecords, and is then sized to take about blockTime. So a slow
-	// function's progress shows soon.
-	fewRecords, mostRecords = 16, 4096
-	blockTime               = 100 * time.Millisecond
-	// blockBytes ends a block earlier.
-	blockBytes = 256 << 10
-	// headerBytes are the letter and the length that begin a frame.
-	headerBytes = 5
-)
-
-// errFailed ends the sending of a batch that has failed.
-var errFailed = errors.New("the function has failed")
-
-// Send writes the batch. A new process first gets the tables and the module.
-func (t *talk) Send(to io.Writer, first bool) error {
-	if first {
-		if err := t.sendTables(to); err != nil {
-			return err
-		}
-		p := append(newFrame(), '}', '(').text("path").text(t.path).text("function").text(t.name)
-		p = p.text("text").text(t.options.GetModule()).text("batches").boolean(t.options.GetBatches())
-		if err := send(to, 'M', append(p.text("search").text(t.search()), 'u', '.')); err != nil {
-			return err
-		}
+// Run calls the function for the records of one batch.
+func (f *function) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	t := &talk{function: f, ctx: ctx, attempt: a, in: in, out: out}
+	defer t.closeResults()
+	defer t.release()
+	err := t.run()
+	if errors.As(err, new(unwritable)) {
+		return processor.Fatal("the result of %s can't be written: %v", t.called, err)
 	}
-	if err := t.sendBatch(to); err != nil && !errors.Is(err, errFailed) {
+	return err
+}
+
+func (t *talk) run() error {
+	if err := t.openResults(); err != nil {
 		return err
 	}
-	return send(to, 'E', make([]byte, headerBytes))
+	if err := t.acquire(); err != nil {
+		return err
+	}
+	if err := t.eachBlock(t.callBlock); err != nil && !errors.Is(err, processor.ErrStopped) {
+		return err
+	}
+	return t.finishResults()
 }
 
-// sendTables sends each table's name, and then its records.
-func (t *talk) sendTables(to io.Writer) error {
-	for _, table := range t.attempt.Tables {
-		if err := send(to, 'N', append(newFrame().text(table.Name), '.')); err != nil {
-			return err
+// callBlock finishes the records of a block, or returns why it can't.
+func (t *talk) callBlock(b *block) error {
+	t.attempt.Calls.Begin()
+	err := t.finish(b, 0)
+	if err == nil && b.len() == 0 && t.takesWholeBatch() { // the result may have columns, or a total
+		err = t.callBatch(b, 0)
+	}
+	for err == nil && b.next < b.len() {
+		switch {
+		case t.finished > 0 && t.attempt.Calls.Overdue():
+			t.attempt.Calls.HandBack(t.mark(b))
+			err = processor.ErrStopped
+		case t.options.GetBatches():
+			err = t.callBatch(b, b.len())
+		case t.sharesProcess, t.attempt.Permit != nil, t.attempt.Calls.Overdue():
+			err = t.callEach(b, b.next+1)
+		default:
+			err = t.callEach(b, min(b.next+int(t.pace.Load()), b.len()))
 		}
-		own := &talk{function: &function{called: t.called}, ctx: t.ctx, attempt: table.Attempt(), in: table.Input}
-		own.pace.Store(mostRecords)
-		if err := own.sendRecords(to); err != nil {
+	}
+	if err == nil {
+		t.attempt.Read(0, b.partBytes)
+	}
+	return err
+}
+
+// mark locates the block's next record.
+func (t *talk) mark(b *block) processor.Mark {
+	file, offset := b.place(b.next)
+	return processor.Mark{Index: t.finished, File: file, Offset: offset}
+}
+
+// finish counts the block's next n records, and skips the bad records among and right after them.
+func (t *talk) finish(b *block, n int) error {
+	t.attempt.Calls.Repeated(int64(max(0, min(b.repeats-b.next, n))))
+	t.attempt.Read(int64(n), b.bytes(b.next, b.next+n))
+	b.next, t.finished = b.next+n, t.finished+int64(n)
+	for ; len(b.unfit) > 0 && b.unfit[0].before <= b.next; b.unfit = b.unfit[1:] {
+		t.finished++
+		if err := t.attempt.SkipUnread(b.unfit[0].BadRecord); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (t *talk) sendBatch(to io.Writer) error {
-	if !t.options.GetBatches() {
-		return t.sendRecords(to)
-	}
-	if err := send(to, 'T', make([]byte, headerBytes)); err != nil {
+// mayRepeat reports whether a good record may be called again, to get past a bad one.
+func (t *talk) mayRepeat() bool {
+	return t.attempt.Calls != nil && (t.attempt.Calls.Rules().Retries > 0 || t.attempt.MaySkip)
+}
+
+// callEach calls a function of records for at least one of the block's records before end.
+func (t *talk) callEach(b *block, end int) error {
+	from := b.next
+	f, err := t.request(b, end)
+	t.setPace(end-from, b.next-from)
+	if f == nil {
 		return err
 	}
-	return command.WriteArrow(t.ctx, t.attempt, t.in, to)
-}
-
-// search says when imports look in the module's folder. A file that another job wrote there
-// must not replace an installed module.
-func (t *talk) search() string {
-	switch {
-	case !t.shared:
-		return "first"
-	case filepath.IsAbs(t.path):
-		return "last"
-	case t.attempt.Programs != nil:
-		if uploads, _ := t.attempt.Programs(); uploads != "" {
-			return "first"
+	failed := b.next + f.lost
+	if f.lost > 0 && !t.mayRepeat() {
+		return t.failure(f, b.bad(failed, f.reason))
+	}
+	t.logFirst(f, b, failed, failed+1)
+	for b.repeats = max(b.repeats, failed); b.next < failed; {
+		if err := t.callEach(b, failed); err != nil {
+			return err
 		}
 	}
-	return "never" // it would be the worker's working folder
+	return t.settle(b, f)
 }
 
-// newFrame returns room for a frame's header, and the start of a pickle.
-func newFrame() pickle { return append(make(pickle, headerBytes), 0x80, 4) }
+// setPace sizes later requests. Records that a request doesn't finish are sent again.
+func (t *talk) setPace(sent, finished int) {
+	if finished < sent {
+		t.pace.Store(int64(max(finished, sent/2, 1)))
+	} else if int64(sent) >= t.pace.Load() {
+		t.pace.Store(int64(min(2*sent, blockRecords)))
+	}
+}
 
-// send fills in a frame's header, and writes the frame.
-func send(to io.Writer, kind byte, frame []byte) error {
-	frame[0] = kind
-	binary.LittleEndian.PutUint32(frame[1:], uint32(len(frame)-headerBytes))
-	_, err := to.Write(frame)
+// callBatch calls a function of batches with the block's records before end. It halves a failed call.
+func (t *talk) callBatch(b *block, end int) error {
+	f, err := t.request(b, end)
+	if f == nil {
+		return err
+	}
+	t.logFirst(f, b, b.next, end)
+	n := end - b.next
+	switch fixed := t.takesWholeBatch() && !t.attempt.Divisible; {
+	case n == 1:
+		return t.settle(b, f)
+	case n == 0 || !t.mayRepeat():
+		return t.failure(f, nil)
+	case fixed && n == b.len():
+		if f, err = t.retry(b, end, f); f == nil {
+			return err
+		}
+		if !t.attempt.MaySkip {
+			f.class = pb.OutcomeClass_OUTCOME_CLASS_FATAL // the retries are used up
+			return t.failure(f, nil)
+		}
+	}
+	b.repeats = b.len()
+	if err := t.callBatch(b, b.next+n/2); err != nil {
+		return err
+	}
+	return t.callBatch(b, end)
+}
+
+// settle handles the failed call of the block's next record: it retries, skips or gives up.
+func (t *talk) settle(b *block, f *fault) error {
+	f, err := t.retry(b, b.next+1, f)
+	if f == nil {
+		return err
+	}
+	if bad := b.bad(b.next, f.reason); f.kind == faultBad {
+		err = t.attempt.Skip(bad)
+	} else {
+		err = t.attempt.GiveUp(t.mark(b), bad, t.failure(f, bad))
+	}
+	if err == nil {
+		return t.finish(b, 1)
+	}
+	if b.next < b.repeats {
+		t.attempt.Calls.Repeated(1)
+	}
 	return err
 }
 
-// place returns the file and offset of a record in the block that the function works on.
-func (t *talk) place(number int) (file string, offset int64) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if len(t.blocks) == 0 || number < 0 || number >= len(t.blocks[0].keys) {
-		return "", -1
+// retry repeats a failed call. It returns the last fault, or nil if a call succeeded.
+func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
+	calls := t.attempt.Calls
+	retries := calls.Rules().Retries
+	for n := 1; n <= retries && f != nil && f.kind != faultBad; n++ {
+		if err := t.pause(calls.Pause(n)); err != nil {
+			return nil, err
+		}
+		b.repeats = max(b.repeats, end)
+		if n == retries && f.kind == faultCrash && t.sharesProcess {
+			f, err = t.requestAlone(b, end)
+		} else {
+			f, err = t.request(b, end)
+		}
+		if f == nil || n == retries {
+			calls.Retried(0, f == nil) // finish counts the records
+		}
 	}
-	return t.blocks[0].place(t.blocks[0].keys[number])
+	return f, err
 }
 
-// done counts the first block, and sizes the next ones by the time that it took.
-func (t *talk) done() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if len(t.blocks) > 0 {
-		t.attempt.Read(int64(len(t.blocks[0].keys)), t.blocks[0].bytes)
-		t.blocks = t.blocks[1:]
+func (t *talk) pause(length time.Duration) error {
+	over := time.After(length)
+	if err := t.passOn(); err != nil {
+		return err
 	}
-	took := time.Since(t.since)
-	t.since = t.since.Add(took)
-	if took < blockTime {
-		t.pace.Store(min(2*t.pace.Load(), mostRecords))
-	} else {
-		t.pace.Store(max(t.pace.Load()/2, 1))
+	select {
+	case <-over:
+		return nil
+	case <-t.ctx.Done():
+		return context.Cause(t.ctx)
+	}
+}
+
+// logFirst logs the step's first failed call, which was for the records [from, end). A stream runs
+// for months, so it logs each one.
+func (t *talk) logFirst(f *fault, b *block, from, end int) {
+	if t.attempt.Log == nil || f.kind == faultBad {
+		return
+	}
+	if t.attempt.Calls == nil || t.mayRepeat() && !t.logged.Swap(true) { // otherwise the job fails at once
+		where := ""
+		if end-from == 1 {
+			where = format.Where(b.place(from))
+		}
+		t.attempt.Log(fmt.Appendf(nil, "%s\n%s", t.message(f, where), f.traceback))
 	}
 }

@@ -1,0 +1,118 @@
+package command
+
+import (
+	"encoding/binary"
+	"errors"
+	"io"
+	"os"
+	"sync/atomic"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+// Pool lends warm processes to a step that has its own protocol.
+type Pool struct{ *warm }
+
+// NewPool makes a pool whose processes run in the box. name is the program's name in messages.
+func NewPool(step *pb.CommandStep, name string, in *box.Box) Pool {
+	p := newProgram(step, in)
+	p.name, p.hasCursor = name, true
+	return Pool{&warm{program: p}}
+}
+
+// Warm is a process of a Pool.
+type Warm = warmProcess
+
+// Borrow takes an idle process, or starts one. The caller ends with Return or Discard.
+func (p Pool) Borrow(a *processor.Attempt, in processor.Input) (*Warm, error) { return p.borrow(a, in) }
+
+// Return keeps a process for later batches.
+func (p Pool) Return(k *Warm) { p.keep(k) }
+
+// Exit ends a process whose output has ended or makes no sense, and says how it ended. Only the reader
+// of Stdout may call it.
+func (p Pool) Exit(k *Warm) *processor.Failure {
+	k.awaitOwnExit()
+	k.Discard()
+	if failure, ok := errors.AsType[*processor.Failure](p.exitFailure(k.process)); ok && k.died() {
+		return failure
+	}
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended without an answer", p.name)
+}
+
+// Stdin returns the process's standard input.
+func (k *warmProcess) Stdin() io.Writer { return k.stdin }
+
+// Stdout returns the process's standard output.
+func (k *warmProcess) Stdout() io.Reader { return k.out }
+
+// Printed returns the end of the standard error since Borrow.
+func (k *warmProcess) Printed() string {
+	k.report.catchUp(k.stderr)
+	return k.report.end()
+}
+
+// ReportTo sends further standard error to another attempt.
+func (k *warmProcess) ReportTo(a *processor.Attempt) {
+	k.report.catchUp(k.stderr)
+	k.report.mu.Lock()
+	defer k.report.mu.Unlock()
+	k.report.attempt = a
+}
+
+// Discard ends the process, and waits for that. It may be called several times.
+func (k *warmProcess) Discard() {
+	k.stdin.Close() // a process that handles SIGTERM must not wait for more input
+	k.kill()
+	<-k.exited
+	k.finish()
+}
+
+// cursor is a number in a file that a process maps into its memory. The process sets it without a
+// system call, and the worker can read it even if the process hangs or has crashed.
+type cursor struct {
+	file *os.File
+	fd   int           // in the process
+	last atomic.Uint32 // the value when the file was closed
+}
+
+// open creates the file, and adds it to the command's files.
+func (c *cursor) open(a *processor.Attempt, command *box.Command) error {
+	folder, err := a.TempDir()
+	if err != nil {
+		return err
+	}
+	theirs, err := os.CreateTemp(folder, "cursor")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(theirs.Name())
+	c.fd, command.More = 3+len(command.More), append(command.More, theirs)
+	if err = binary.Write(theirs, binary.NativeEndian, uint32(0)); err == nil {
+		c.file, err = os.Open(theirs.Name())
+	}
+	return err
+}
+
+// CursorFD returns the process's file descriptor for its cursor.
+func (k *warmProcess) CursorFD() int { return k.cursor.fd }
+
+// Cursor returns the number that the process has last written to its cursor.
+func (k *warmProcess) Cursor() uint32 { return k.cursor.read() }
+
+func (c *cursor) read() uint32 {
+	var value [4]byte
+	if _, err := c.file.ReadAt(value[:], 0); err != nil {
+		return c.last.Load()
+	}
+	return binary.NativeEndian.Uint32(value[:])
+}
+
+func (c *cursor) close() {
+	if c != nil {
+		c.last.Store(c.read())
+		c.file.Close()
+	}
+}

@@ -1,0 +1,170 @@
+package python
+
+import (
+	"io"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+)
+
+// block is consecutive records of the input, and the state of their calls.
+type block struct {
+	records
+	unfit     []unfit // in the order of the input
+	partBytes int64   // of the input, to count after the block
+	next      int     // the first record that is not finished
+	repeats   int     // unfinished records before this one get more than one call
+}
+
+// unfit is a bad record that can't be sent to the function.
+type unfit struct {
+	*processor.BadRecord
+	before int // the index of the good record after it
+}
+
+// records can be sent in any range [from, end), any number of times. So a retry gets the
+// original record, even if the failed call has changed its argument.
+type records interface {
+	len() int
+	// write writes the request for a range.
+	write(to io.Writer, request uint32, from, end int) error
+	// bytes returns the size of a range in the input; 0 if it is unknown.
+	bytes(from, end int) int64
+	place(i int) (file string, offset int64)
+	bad(i int, reason string) *processor.BadRecord
+	release()
+}
+
+// pickled is the records for a function of records: lines, or consecutive rows.
+type pickled struct {
+	data     pickle      // the start of a list, and then the records
+	starts   []int       // of each record in data, and the end of the last
+	rows     format.Rows // lines have only File
+	firstRow int
+	lines    []line
+}
+
+// line is the place and length of a line in its file, in bytes.
+type line struct{ offset, length int64 }
+
+var sparePickled = sync.Pool{New: func() any { return new(pickled) }}
+
+// newPickled starts a list, whose records may use the values that the prelude memoizes.
+func newPickled(prelude pickle, rows format.Rows, firstRow int) *pickled {
+	p := sparePickled.Get().(*pickled)
+	p.data = append(append(append(p.data[:0], newPickle()...), prelude...), ']', '(')
+	p.starts, p.lines, p.rows, p.firstRow = append(p.starts[:0], len(p.data)), p.lines[:0], rows, firstRow
+	if !p.isLines() {
+		rows.Retain()
+	}
+	return p
+}
+
+func (p *pickled) isLines() bool { return p.rows.RecordBatch == nil }
+func (p *pickled) len() int      { return len(p.starts) - 1 }
+
+func (p *pickled) write(to io.Writer, request uint32, from, end int) error {
+	return writeFrame(to, 'C', request, p.data[:p.starts[0]], p.data[p.starts[from]:p.starts[end]], []byte("e."))
+}
+
+func (p *pickled) bytes(from, end int) (n int64) {
+	if p.isLines() {
+		for _, l := range p.lines[from:end] {
+			n += l.length + 1
+		}
+	}
+	return n
+}
+
+func (p *pickled) place(i int) (string, int64) {
+	if p.isLines() {
+		return p.rows.File, p.lines[i].offset
+	}
+	return p.rows.Place(p.firstRow + i)
+}
+
+func (p *pickled) bad(i int, reason string) *processor.BadRecord {
+	if end := int64(p.starts[i+1]); p.isLines() { // a pickled str ends with its text
+		return format.NewBadRecord(p.rows.File, p.lines[i].offset, p.data[end-p.lines[i].length:end], reason)
+	}
+	return p.rows.Bad(p.firstRow+i, reason)
+}
+
+func (p *pickled) release() {
+	if !p.isLines() {
+		p.rows.Release()
+	}
+	if p.rows = (format.Rows{}); cap(p.data) <= 2*blockBytes {
+		sparePickled.Put(p)
+	}
+}
+
+// spans is the records for one call of a function of batches.
+type spans struct {
+	attempt *processor.Attempt
+	in      processor.Input
+	schema  *arrow.Schema
+	all     []span
+	count   int
+}
+
+// span is the rows [from, from+count) of a record batch.
+type span struct {
+	format.Rows
+	from, count int
+}
+
+func (s *spans) len() int             { return s.count }
+func (s *spans) bytes(_, _ int) int64 { return 0 }
+
+func (s *spans) write(to io.Writer, request uint32, from, end int) error {
+	if err := writeFrame(to, 'T', request); err != nil {
+		return err
+	}
+	stream := command.NewArrowWriter(s.attempt, s.in, s.schema, to)
+	for _, part := range s.all {
+		if first, last := max(from, 0), min(end, part.count); first < last {
+			rows := part.NewSlice(int64(part.from+first), int64(part.from+last))
+			err := stream.Write(rows)
+			if rows.Release(); err != nil {
+				return err
+			}
+		}
+		from, end = from-part.count, end-part.count
+	}
+	return stream.Close()
+}
+
+// find returns the record batch and the row of a record.
+func (s *spans) find(i int) (format.Rows, int) {
+	rest := s.all
+	for ; i >= rest[0].count; rest = rest[1:] {
+		i -= rest[0].count
+	}
+	return rest[0].Rows, rest[0].from + i
+}
+
+func (s *spans) place(i int) (string, int64) {
+	rows, row := s.find(i)
+	return rows.Place(row)
+}
+
+func (s *spans) bad(i int, reason string) *processor.BadRecord {
+	rows, row := s.find(i)
+	bad := rows.Bad(row, reason)
+	if s.in.Format == pb.Format_FORMAT_LINES {
+		bad.Record = []byte(rows.Column(0).ValueStr(row))
+	}
+	return bad
+}
+
+func (s *spans) release() {
+	for _, part := range s.all {
+		part.Release()
+	}
+}

@@ -1,0 +1,366 @@
+# Loads a function of a user's module, and calls it at the worker's request. The worker decides
+# about retries, the rate and the end of a batch. python.go joins the .py files to one program.
+#
+# A frame starts with a letter, the number of its request, and the length of its content.
+# The worker sends:
+#   N  a table's name, pickled; the frames C up to the next N or M have its records
+#   M  the request to load the module, with pickled settings
+#   C  the request to call the function for each record of a pickled list
+#   T  the request to call the function once; an Arrow IPC stream follows the empty frame
+#   X  the cancellation of a request; only in a shared process
+# The answer to a request is:
+#   R  a piece of the results, any number of times: whole pickles, or part of an Arrow IPC stream
+#   D  the number of finished calls, and the bytes of their results. If the next call has failed,
+#      the failure's kind, message and traceback follow, separated by NUL.
+import _signal  # the modules signal and threading take milliseconds to import
+import _thread
+import faulthandler
+import mmap
+import struct
+import time
+
+HEADER = struct.Struct("<cIQ")
+DONE = struct.Struct("<IQ")
+RUNNER = globals()
+
+
+class Wire:
+    """The connection to the worker. The function's standard input is empty, and its standard
+    output goes to standard error."""
+
+    def __init__(self):
+        # Nothing is read ahead, so an event loop sees whether a frame waits.
+        self.source = io.BufferedReader(io.FileIO(os.dup(0), closefd=False), 1)
+        self.sink = open(os.dup(1), "wb", closefd=False)  # ends with the process, not before
+        self.lock = _thread.allocate_lock()
+        with open(os.devnull, "rb") as nothing:
+            os.dup2(nothing.fileno(), 0)
+        os.dup2(2, 1)
+        for stream in (sys.stdout, sys.stderr):
+            stream.reconfigure(line_buffering=True, errors="backslashreplace")
+
+    def receive(self):
+        """Returns a frame's letter, request and content. The letter is empty at the end."""
+        header = self.source.read(HEADER.size)
+        if len(header) < HEADER.size:
+            return b"", 0, None
+        letter, request, size = HEADER.unpack(header)
+        if letter == b"T":
+            return letter, request, [read_table(self.source)]
+        return letter, request, pickle.loads(self.source.read(size)) if size else None
+
+    def send(self, letter, request, content):
+        with self.lock:
+            self.sink.write(HEADER.pack(letter, request, len(content)))
+            self.sink.write(content)
+            if letter == b"D":
+                self.sink.flush()
+
+    def answer(self, request, calls=0, size=0, error=None, kind="raised"):
+        self.send(b"D", request, DONE.pack(calls, size) + (b"" if error is None else describe(error, kind)))
+
+
+class Results:
+    """Sends the results of one request in pieces. Each result is pickled at once, because the
+    function may change it afterwards."""
+
+    reduced = False  # whether the function's results have values that are not plain
+
+    def __init__(self, wire, request):
+        self.wire, self.request, self.sent = wire, request, 0
+        self.pickled = io.BytesIO()
+        self.pickler = pickler(self.pickled)
+
+    def take(self, result):
+        """Adds the value that a call has returned."""
+        if is_record(result):
+            self.add(result)
+        elif isinstance(result, list) or hasattr(result, "__next__"):
+            for row in result:
+                self.add(row)
+        elif result is not None:
+            raise Refused("it returned a value of type %s; return a dict, a str or None, or yield them: %s" % (type_name(result), shown(result)))
+
+    def add(self, row):
+        if type(row) is not dict and not is_record(row):
+            raise Refused("it gave a value of type %s; a record is a dict or a str: %s" % (type_name(row), shown(row)))
+        try:
+            self.pickler.dump(shortened(row) if self.reduced else row)
+        except Exception as error:
+            raise unwritable(row, error) from None
+        if self.pickled.tell() >= PIECE:
+            self.flush()
+
+    def flush(self):
+        """Sends the waiting results, and returns the bytes that were sent so far."""
+        if self.pickler.reduced:
+            Results.reduced = True
+        if self.pickled.tell():
+            self.wire.send(b"R", self.request, self.pickled.getvalue())
+            self.sent += self.pickled.tell()
+            self.pickled.seek(0)
+            self.pickled.truncate()
+        return self.sent
+
+
+def unwritable(row, error):
+    why = text_of(error) if isinstance(error, Refused) else brief(error)
+    return Refused("the result of it can't be written: %s: %s" % (why, shown(row)))
+
+
+def is_pending(result):
+    return hasattr(result, "__await__") or hasattr(result, "__aiter__")
+
+
+async def settle(pending, results):
+    """Adds the results of a coroutine or an asynchronous generator."""
+    result = await pending if hasattr(pending, "__await__") else pending
+    if hasattr(result, "__aiter__"):
+        async for row in result:
+            results.add(row)
+    else:
+        results.take(result)
+
+
+class TimedOut(BaseException):
+    """Interrupts a call. `except Exception` in the function doesn't catch it."""
+
+
+def interrupt(_, frame):
+    if frame.f_globals is not RUNNER:
+        raise TimedOut()
+    _signal.setitimer(_signal.ITIMER_REAL, 0.001)  # a frame may be half written
+
+
+class Serial:
+    """Answers one request at a time, in the main thread."""
+
+    def __init__(self, wire, settings):
+        self.wire, self.loop = wire, None
+        self.timeout, self.window = settings["timeout"], settings["window"]
+        # The worker reads the index of the current record here if a call is slow or crashes.
+        try:
+            page = mmap.mmap(settings["cursor"], 4)
+            os.close(settings["cursor"])
+        except (OSError, ValueError):  # a script around the interpreter has closed the file
+            page = bytearray(4)
+        self.cursor = memoryview(page).cast("I")
+        self.function, _ = load(settings, self.wait)
+
+    def serve(self):
+        while True:
+            letter, request, arguments = self.wire.receive()
+            if not letter:
+                return
+            call, results = (self.call_each, Results) if letter == b"C" else (self.call_once, Tables)
+            if self.timeout:  # every call of the request starts within the window
+                _signal.signal(_signal.SIGALRM, interrupt)
+                _signal.setitimer(_signal.ITIMER_REAL, self.timeout + self.window)
+            outcome = call(arguments, results(self.wire, request))
+            if self.timeout:
+                _signal.signal(_signal.SIGALRM, lambda *_: None)
+                _signal.setitimer(_signal.ITIMER_REAL, 0)
+            self.cursor[0] = 0
+            self.wire.answer(request, *outcome)
+            del arguments, outcome
+
+    def call_each(self, records, results):
+        """Calls the function until a call fails or the window is over. Returns the number of
+        finished calls, the bytes of their results, and the error. This is the hot loop, so it
+        repeats the common case of Results.add."""
+        function, cursor, now = self.function, self.cursor, time.monotonic
+        dump, tell, reduced = results.pickler.dump, results.pickled.tell, results.reduced
+        sent = waiting = 0
+        end = now() + self.window
+        try:
+            for cursor[0], record in enumerate(records):
+                result = function(record)
+                if result is not None:
+                    kind = type(result)
+                    if kind is dict or kind is str:
+                        try:
+                            dump(shortened(result) if reduced else result)
+                        except Exception as error:
+                            raise unwritable(result, error) from None
+                    else:
+                        self.take(result, results)
+                        sent = results.sent
+                    waiting = tell()
+                if now() > end:
+                    break
+        except BaseException as error:
+            results.flush()
+            return cursor[0], sent + waiting, error
+        return cursor[0] + 1, results.flush(), None
+
+    def call_once(self, arguments, results):
+        try:
+            self.take(self.function(*arguments), results)
+            return 1, results.flush(), None
+        except BaseException as error:
+            return 0, 0, error
+
+    def take(self, result, results):
+        if type(result) in SEQUENCES:
+            for row in result:
+                results.add(row)
+        elif is_pending(result):
+            self.wait(settle(result, results))
+        else:
+            results.take(result)
+
+    def wait(self, coroutine):
+        """Runs a coroutine. All calls have the same loop, because clients are bound to theirs."""
+        import asyncio
+        if self.loop is None:
+            self.loop = asyncio.new_event_loop()
+            asyncio.set_event_loop(self.loop)
+        task = self.loop.create_task(coroutine)
+        try:
+            return self.loop.run_until_complete(task)
+        finally:
+            if task.cancel():  # the call has timed out
+                self.loop.run_until_complete(asyncio.wait([task]))
+
+
+SEQUENCES = (list, type(_ for _ in ()))
+
+
+def describe(error, kind):
+    """Returns a failure as the frame D has it."""
+    if isinstance(error, Refused):
+        parts = error.kind, text_of(error), ""
+    elif any(base.__name__ == "BadRecord" for base in type(error).__mro__):
+        parts = "bad", text_of(error), ""
+    else:
+        parts = "timeout" if isinstance(error, TimedOut) else kind, brief(error), traceback_of(error)
+    return b"\0".join(part.replace("\0", "").encode("utf-8", "replace") for part in parts)
+
+
+def traceback_of(error):
+    """Returns Python's own report of an error, without the lines of this program."""
+    try:
+        import linecache
+        import traceback
+        for path, text in Source.texts.items():  # the file on this machine may differ
+            linecache.cache[path] = (len(text), None, text.splitlines(True), path)
+        report = traceback.TracebackException.from_exception(error)
+        report.stack[:] = [line for line in report.stack if line.filename != "<string>"]
+        return "".join(report.format())[-8000:]
+    except Exception:  # a module of the user's hides one of Python's
+        return ""
+
+
+class Source:
+    """The module's loader. It gives the text to `inspect` on a worker that lacks the file."""
+
+    texts = {}  # by path
+
+    def __init__(self, path, text):
+        self.text = self.texts[path] = text
+
+    def get_source(self, _):
+        return self.text
+
+
+def load(settings, wait):
+    """Returns the function to call, and whether it is asynchronous. wait runs a coroutine."""
+    if sys.version_info < (3, 8):
+        raise Refused("Python is %s, and must be 3.8 or later" % sys.version.split()[0], "unable")
+    os.environ.pop("PYTHONSAFEPATH", None)  # not meant for the function's subprocesses
+    convert = converter(settings["format"]) if settings["batches"] else None
+    args = {name: parsed(text) for name, text in settings["args"].items()}
+    owner, name, function = find(run_module(settings), settings["path"], settings["function"])
+    if isinstance(function, type) and not is_record_type(function):
+        if "__call__" not in dir(function):
+            raise Refused("the class %s has no method __call__: add one, or name a method, as in %s.predict" % (name, name), "fatal")
+        owner, name, function = function, "__call__", function.__call__
+    code = getattr(function, "__code__", None) or getattr(function.__call__, "__code__", None)
+    asynchronous = getattr(code, "co_flags", 0) & (0x80 | 0x200)  # a coroutine or an asynchronous generator
+    if needs_instance(owner, name):
+        async def make():  # some clients can only be made in a running loop
+            return owner(**args)
+        function = getattr(wait(make()) if asynchronous else owner(**args), name)
+    elif args:
+        import functools
+        function = functools.partial(function, **args)
+    return (lambda table: function(convert(table))) if convert else function, asynchronous
+
+
+def is_record_type(kind):
+    """Reports whether calling a class with a record makes a result."""
+    is_row = issubclass(kind, (dict, str, tuple)) or hasattr(kind, "__dataclass_fields__")
+    return is_row and "__call__" not in dir(kind)
+
+
+def needs_instance(owner, name):
+    if not isinstance(owner, type):
+        return False
+    found = next((vars(base)[name] for base in owner.__mro__ if name in vars(base)), None)
+    return hasattr(found, "__get__") and not isinstance(found, (staticmethod, classmethod))
+
+
+def parsed(text):
+    import json
+    try:
+        return json.loads(text)
+    except ValueError:
+        return text
+
+
+def run_module(settings):
+    path, text, search = settings["path"], settings["text"], settings["search"]
+    whole = os.path.abspath(path)
+    if search != "never":
+        sys.path.insert(0 if search == "first" else len(sys.path), os.path.dirname(whole))
+        if settings["root"]:
+            sys.path.append(os.path.abspath(settings["root"]))
+    name = os.path.splitext(os.path.basename(path))[0]
+    while name in sys.modules or name in getattr(sys, "stdlib_module_names", ()) or name == settings["package"]:
+        name += "_"
+    module = sys.modules[name] = type(sys)(name)
+    module.__file__, module.__loader__ = whole, Source(path, text)
+    exec(compile(text, path, "exec", dont_inherit=True), module.__dict__)
+    return module
+
+
+def find(module, path, function):
+    """Follows a dotted name. Returns the owner of its last part, that part, and its value."""
+    found = module
+    for part in function.split("."):
+        if not hasattr(found, part):
+            names = [k for k, v in vars(module).items() if callable(v) and getattr(v, "__module__", "") == module.__name__]
+            raise Refused("%s has no function %s: it has %s" % (path, function, ", ".join(names) or "none"), "fatal")
+        owner, found = found, getattr(found, part)
+    if not callable(found):
+        raise Refused("%s in %s is not a function, but a value of type %s" % (function, path, type_name(found)), "fatal")
+    return owner, part, found
+
+
+def kind_of(error):
+    """Classifies a failure to load: another worker may succeed, another attempt may, or none."""
+    if isinstance(error, ImportError):
+        return "unable"
+    return "raised" if isinstance(error, (OSError, MemoryError)) else "fatal"
+
+
+def main(server):
+    faulthandler.enable()
+    wire, named = Wire(), {}
+    offer(named)
+    while True:
+        letter, request, content = wire.receive()
+        if letter == b"N":
+            table = named[content] = []
+        elif letter == b"C":
+            table.extend(content)
+        elif letter == b"M":
+            break
+        else:
+            return
+    try:
+        serving = server(wire, content)
+    except BaseException as error:
+        return wire.answer(request, error=error, kind=kind_of(error))
+    wire.answer(request)
+    serving.serve()

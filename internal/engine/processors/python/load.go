@@ -1,0 +1,178 @@
+package python
+
+import (
+	"context"
+	"io"
+	"path/filepath"
+	"time"
+
+	"github.com/millrace/millrace/api"
+)
+
+// acquire gives the batch a process that has loaded the function, unless it has one.
+func (t *talk) acquire() error {
+	if t.process != nil && !t.process.retired.Load() {
+		return nil
+	}
+	t.release()
+	began := time.Now()
+	if err := t.join(); err != nil {
+		return err
+	}
+	loaded := t.process.loaded
+	select {
+	case <-loaded.done:
+	case <-t.ctx.Done():
+		return context.Cause(t.ctx)
+	}
+	t.attempt.Calls.Loaded(time.Since(began))
+	if loaded.fault == nil {
+		return nil
+	}
+	t.process.retired.Store(true)
+	return t.failure(t.explain(new(*loaded.fault)), nil)
+}
+
+// join makes the batch a user of the shared process, or of one from the pool.
+func (t *talk) join() error {
+	shares := t.sharesProcess && !t.alone
+	if shares { // one batch starts the process for all
+		select {
+		case t.joining <- struct{}{}:
+			defer func() { <-t.joining }()
+		case <-t.ctx.Done():
+			return context.Cause(t.ctx)
+		}
+		if t.joinCommon() {
+			return nil
+		}
+	}
+	p, err := t.borrow()
+	if err != nil {
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.process, p.users[t] = p, true; shares {
+		t.common = p
+	}
+	return nil
+}
+
+func (t *talk) joinCommon() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.common == nil || t.common.retired.Load() {
+		return false
+	}
+	t.process, t.common.users[t] = t.common, true
+	return true
+}
+
+// borrow takes a process from the pool. A new one gets the tables and the module.
+func (t *talk) borrow() (*process, error) {
+	warm, err := t.pool.Borrow(t.attempt, t.in)
+	if err != nil {
+		return nil, err
+	}
+	if p, ok := warm.State.(*process); ok {
+		return p, nil
+	}
+	p := newProcess(t.pool, warm)
+	warm.State, p.loaded = p, p.expect(t.attempt)
+	err = p.send(t.ctx, p.loaded, func(to io.Writer) error {
+		if err := t.sendTables(to); err != nil {
+			return err
+		}
+		return writeFrame(to, 'M', p.loaded.request, t.settings(p))
+	})
+	if err != nil {
+		p.Discard()
+	}
+	return p, err
+}
+
+// release gives up the batch's process. The last user returns it to the pool, or ends it.
+func (t *talk) release() {
+	if p := t.process; p != nil && t.leave() {
+		p.Discard()
+	}
+}
+
+// leave removes the batch from the users of its process, and reports whether the process must end.
+func (t *talk) leave() (discard bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	p := t.process
+	t.process = nil
+	delete(p.users, t)
+	for other := range p.users { // printed text needs an attempt that is still running
+		p.ReportTo(other.attempt)
+		return false
+	}
+	if t.common == p {
+		t.common = nil
+	}
+	select {
+	case <-p.loaded.done:
+		if !p.retired.Load() {
+			t.pool.Return(p.Warm)
+			return false
+		}
+	default:
+	}
+	return true
+}
+
+// sendTables sends each table's name, and then its records.
+func (t *talk) sendTables(to io.Writer) error {
+	for _, table := range t.attempt.Tables {
+		if err := writeFrame(to, 'N', 0, append(newPickle().text(table.Name), '.')); err != nil {
+			return err
+		}
+		c := cutter{function: t.function, ctx: t.ctx, in: table.Input, emit: func(b *block) error {
+			defer b.release()
+			if len(b.unfit) > 0 {
+				return table.Attempt().Skip(b.unfit[0].BadRecord)
+			}
+			return b.write(to, 0, 0, b.len())
+		}}
+		if err := c.cutRecords(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// settings returns the content of the frame M.
+func (t *talk) settings(p *process) pickle {
+	root, name := api.PythonPackage(t.path, t.options.GetModule())
+	s := append(newPickle(), '}', '(').text("path").text(t.path).text("function").text(t.name).text("text").text(t.options.GetModule())
+	s = s.text("search").text(t.search()).text("root").text(root).text("package").text(name)
+	s = s.text("batches").boolean(t.options.GetBatches()).text("format").text(api.ShortName(t.options.GetFormat()))
+	s = s.text("timeout").float(t.attempt.Calls.Rules().Timeout.Seconds()).text("window").float(window.Seconds())
+	s = append(s.text("cursor").integer(int64(p.CursorFD())).text("args"), '}')
+	for name, value := range t.options.GetArgs() {
+		s = append(s.text(name).text(value), 's')
+	}
+	return append(s, 'u', '.')
+}
+
+// newPickle returns the start of a pickle.
+func newPickle() pickle { return pickle{0x80, 4} }
+
+// search says when imports look in the module's folder. A file that another job wrote there
+// must not replace an installed module.
+func (t *talk) search() string {
+	switch {
+	case !t.shared:
+		return "first"
+	case filepath.IsAbs(t.path):
+		return "last"
+	case t.attempt.Programs != nil:
+		if uploads, _ := t.attempt.Programs(); uploads != "" {
+			return "first"
+		}
+	}
+	return "never" // it would be the worker's working folder
+}

@@ -1,0 +1,193 @@
+package python
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"io"
+	"io/fs"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+)
+
+const (
+	// headerBytes are the letter, the request and the length that begin a frame. calls.py lists the frames.
+	headerBytes = 13
+	// doneBytes are the two counts that begin the frame D.
+	doneBytes = 12
+	// trustedBytes is the longest frame whose memory is allocated before its content arrives.
+	trustedBytes = 1 << 20
+)
+
+// process is a Python process. Its answers are always read at once, so a batch with a slow output
+// delays no other batch.
+type process struct {
+	*command.Warm
+	loaded  *answer        // to the request M
+	users   map[*talk]bool // guarded by function.mu
+	retired atomic.Bool    // it gets no new request, and ends with its last user
+
+	writing sync.Mutex
+	to      *bufio.Writer
+
+	mu       sync.Mutex
+	requests uint32
+	open     map[uint32]*answer
+	crash    *fault // set when the process has ended
+}
+
+// answer is the answer to one request. Its fields are valid when done is closed.
+type answer struct {
+	request   uint32
+	done      chan struct{}
+	forgotten chan struct{}
+	results   spool
+	calls     int    // that succeeded
+	fault     *fault // of the call after them
+}
+
+func newProcess(pool command.Pool, warm *command.Warm) *process {
+	p := &process{Warm: warm, to: bufio.NewWriter(warm.Stdin()), users: map[*talk]bool{}, open: map[uint32]*answer{}}
+	go p.listen(pool)
+	return p
+}
+
+// expect numbers a new request, and returns its future answer.
+func (p *process) expect(attempt *processor.Attempt) *answer {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.requests++
+	a := &answer{request: p.requests, done: make(chan struct{}), forgotten: make(chan struct{}), results: spool{tempDir: attempt.TempDir}}
+	p.open[a.request] = a
+	p.failOpen()
+	return a
+}
+
+// failOpen answers the open requests if the process has ended. The caller holds mu.
+func (p *process) failOpen() {
+	if p.crash == nil {
+		return
+	}
+	for _, a := range p.open {
+		a.fault = new(*p.crash)
+		close(a.done)
+	}
+	clear(p.open)
+}
+
+// forget drops the answer to a request.
+func (p *process) forget(a *answer) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	delete(p.open, a.request)
+	a.results.close()
+	close(a.forgotten)
+}
+
+// writeFrame writes a frame whose content is the concatenation of parts.
+func writeFrame(to io.Writer, letter byte, request uint32, parts ...[]byte) error {
+	size := 0
+	for _, part := range parts {
+		size += len(part)
+	}
+	header := binary.LittleEndian.AppendUint32(append(make([]byte, 0, headerBytes), letter), request)
+	_, err := to.Write(binary.LittleEndian.AppendUint64(header, uint64(size)))
+	for i := 0; i < len(parts) && err == nil; i++ {
+		_, err = to.Write(parts[i])
+	}
+	return err
+}
+
+// write writes whole frames. A broken pipe is no error, because listen reports the end of the process.
+func (p *process) write(frames func(io.Writer) error) error {
+	p.writing.Lock()
+	defer p.writing.Unlock()
+	err := frames(p.to)
+	if errors.As(p.to.Flush(), new(*fs.PathError)) {
+		return nil
+	}
+	return err
+}
+
+// send writes a request to a process that has no other user.
+func (p *process) send(ctx context.Context, _ *answer, frames func(io.Writer) error) error {
+	stop := context.AfterFunc(ctx, p.Discard)
+	err := p.write(frames)
+	if !stop() {
+		return context.Cause(ctx)
+	}
+	return err
+}
+
+// post writes a request in the background, and cancels it when it is forgotten. So a batch can end
+// while the process is too busy to read, and leaves no half frame.
+func (p *process) post(_ context.Context, a *answer, frames func(io.Writer) error) error {
+	var request bytes.Buffer
+	if err := frames(&request); err != nil {
+		return err
+	}
+	go func() { // only the pipe can fail
+		_ = p.write(func(to io.Writer) error { _, err := request.WriteTo(to); return err })
+		select {
+		case <-a.done:
+		case <-a.forgotten:
+			_ = p.write(func(to io.Writer) error { return writeFrame(to, 'X', a.request) })
+		}
+	}()
+	return nil
+}
+
+// listen reads answers until the process ends.
+func (p *process) listen(pool command.Pool) {
+	for p.readFrame() {
+	}
+	p.retired.Store(true)
+	exit := pool.Exit(p.Warm)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.crash = &fault{kind: faultCrash, class: exit.Class, reason: exit.Error(), exit: exit.Detail}
+	p.failOpen()
+}
+
+// readFrame adds the next frame to its answer. It returns false if there is no valid frame.
+func (p *process) readFrame() bool {
+	var header [headerBytes]byte
+	if _, err := io.ReadFull(p.Stdout(), header[:]); err != nil {
+		return false
+	}
+	letter, size := header[0], binary.LittleEndian.Uint64(header[5:])
+	if letter != 'R' && (letter != 'D' || size < doneBytes) {
+		return false
+	}
+	var content []byte
+	for have := uint64(0); have < size; have = uint64(len(content)) {
+		content = append(content, make([]byte, min(size-have, max(have, trustedBytes)))...)
+		if _, err := io.ReadFull(p.Stdout(), content[have:]); err != nil {
+			return false
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch a := p.open[binary.LittleEndian.Uint32(header[1:])]; {
+	case a == nil: // it was forgotten
+	case letter == 'R':
+		a.results.add(content)
+	default:
+		a.calls, a.results.valid = int(binary.LittleEndian.Uint32(content)), int64(binary.LittleEndian.Uint64(content[4:]))
+		if parts := strings.SplitN(strings.ToValidUTF8(string(content[doneBytes:]), "?"), "\x00", 3); len(parts) == 3 {
+			a.fault = newFault(faultKind(parts[0]), parts[1], parts[2])
+		}
+		delete(p.open, a.request)
+		close(a.done)
+	}
+	return true
+}
+
+// cursor returns the index of the current record in a request of n records.
+func (p *process) cursor(n int) int { return max(0, min(int(p.Cursor()), n-1)) }

@@ -1,0 +1,212 @@
+package python
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+const (
+	// window is how long a request starts calls. Then the process answers, so that results and
+	// progress move on. A crash loses the results of one window at most.
+	window = 10 * time.Millisecond
+	// timeoutGrace is how long a call may take to end after its timeout has interrupted it.
+	timeoutGrace = 2 * time.Second
+	// mostAlone is how many calls of a shared function may have their own process at once.
+	mostAlone = 4
+	// slowRecordBytes is how much of a slow call's record is shown.
+	slowRecordBytes = 100
+)
+
+// faultKind says how a call or the loading failed. The frame D has these names.
+type faultKind string
+
+const (
+	faultBad     faultKind = "bad"     // the function raised BadRecord
+	faultTimeout faultKind = "timeout" // the call was interrupted
+	faultStuck   faultKind = "stuck"   // the call has timed out, and is still running
+	faultCrash   faultKind = "crash"   // the process has ended
+	faultFatal   faultKind = "fatal"   // no attempt can succeed
+	faultUnable  faultKind = "unable"  // another worker may succeed
+)
+
+// fault describes a failed call.
+type fault struct {
+	kind              faultKind
+	class             pb.OutcomeClass
+	reason, traceback string
+	printed           string      // the end of the process's standard error
+	exit              *pb.Failure // set after a crash
+	lost              int         // good calls before this one whose results ended with the process
+}
+
+func newFault(kind faultKind, reason, traceback string) *fault {
+	f := &fault{kind: kind, class: pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, reason: reason, traceback: traceback}
+	switch kind {
+	case faultFatal:
+		f.class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+	case faultUnable:
+		f.class = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+	}
+	return f
+}
+
+func (t *talk) message(f *fault, where string) string {
+	return fmt.Sprintf("%s failed%s: %s", t.called, where, f.reason)
+}
+
+// failure converts a fault for the user. bad is its record; nil if that is unknown.
+func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
+	detail := &pb.Failure{Message: t.message(f, ""), Detail: f.printed + f.traceback, ExitStatus: -1}
+	if bad != nil {
+		detail.Message, detail.BadRecords = t.message(f, format.Where(bad.File, bad.Offset)), []*pb.BadRecord{format.ReportOf(bad)}
+	}
+	if f.exit != nil {
+		detail.ExitStatus, detail.Signal = f.exit.GetExitStatus(), f.exit.GetSignal()
+	}
+	return &processor.Failure{Class: f.class, Detail: detail}
+}
+
+// request sends the block's records before end to the function, and finishes those whose calls
+// succeed. It returns a fault if a call failed, or an error if the batch can't continue.
+func (t *talk) request(b *block, end int) (*fault, error) {
+	if err := t.awaitTurn(); err != nil {
+		return nil, err
+	}
+	a := t.process.expect(t.attempt)
+	f, err := t.exchange(a, b, end)
+	if f != nil || err != nil {
+		t.abandon(a)
+		return f, err
+	}
+	t.held = &a.results
+	finished := min(a.calls, end-b.next)
+	if t.options.GetBatches() && a.fault == nil {
+		finished = end - b.next
+	} else if a.fault != nil {
+		finished = max(0, min(finished, end-b.next-1))
+	}
+	if err := t.finish(b, finished); err != nil || a.fault == nil {
+		return nil, err
+	}
+	return t.explain(a.fault), nil
+}
+
+// requestAlone is request in a process that has no other call. A crash of a shared process fails
+// all its calls, so only this shows whether a record is the cause.
+func (t *talk) requestAlone(b *block, end int) (*fault, error) {
+	t.release()
+	select {
+	case t.aloneSlots <- struct{}{}:
+	case <-t.ctx.Done():
+		return nil, context.Cause(t.ctx)
+	}
+	t.alone = true
+	defer func() {
+		t.release()
+		t.alone = false
+		<-t.aloneSlots
+	}()
+	return t.request(b, end)
+}
+
+// awaitTurn waits for a loaded process, and then for the job's rate.
+func (t *talk) awaitTurn() error {
+	for t.ctx.Err() == nil {
+		if err := t.acquire(); err != nil || t.attempt.Permit == nil {
+			return err
+		}
+		if err := t.passOn(); err != nil {
+			return err
+		}
+		if err := t.attempt.Permit(t.ctx); err != nil || !t.process.retired.Load() {
+			return err
+		}
+	}
+	return context.Cause(t.ctx)
+}
+
+// exchange sends a request and waits for its answer. Without an answer, it returns a fault or an error.
+func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
+	p, calls := t.process, t.attempt.Calls
+	send := p.send
+	if t.sharesProcess {
+		send = p.post
+	}
+	if err := send(t.ctx, a, func(to io.Writer) error { return b.write(to, a.request, b.next, end) }); err != nil {
+		return nil, err
+	}
+	if err := t.passOn(); err != nil {
+		return nil, err
+	}
+	var stuck <-chan time.Time
+	if timeout := calls.Rules().Timeout; timeout > 0 {
+		stuck = time.After(timeout + t.grace)
+	}
+	for slow := time.After(processor.SlowCall); ; {
+		var f *fault
+		select {
+		case <-slow:
+			calls.Slow(t.describe(b, end))
+			defer calls.Slow("")
+			continue
+		case <-t.ctx.Done():
+			return nil, context.Cause(t.ctx)
+		case <-stuck:
+			f = newFault(faultStuck, "", "")
+		case <-a.done:
+			if f = a.fault; f == nil || f.exit == nil {
+				return nil, nil
+			}
+		}
+		f.lost = p.cursor(end - b.next)
+		return t.explain(f), nil
+	}
+}
+
+// describe names the record of the running call.
+func (t *talk) describe(b *block, end int) string {
+	n := end - b.next
+	switch {
+	case n == 0:
+		return ""
+	case n > 1 && t.options.GetBatches():
+		return fmt.Sprintf("%d records%s", n, format.Where(b.place(b.next)))
+	}
+	record := b.bad(b.next+t.process.cursor(n), "")
+	return format.Excerpt(record.Record, slowRecordBytes) + format.Where(record.File, record.Offset)
+}
+
+// explain completes a fault of the batch's process, and retires the process if the call still runs.
+func (t *talk) explain(f *fault) *fault {
+	switch f.kind {
+	case faultBad:
+		return f
+	case faultStuck:
+		t.process.retired.Store(true)
+		fallthrough
+	case faultTimeout:
+		f.reason = fmt.Sprintf("the call ran longer than the %v allowed (raise --timeout)", t.attempt.Calls.Rules().Timeout)
+	case faultCrash:
+		f.reason = "its process" + strings.TrimPrefix(f.reason, t.called)
+	}
+	if !t.sharesProcess || f.kind == faultCrash { // otherwise most of the text is from other calls
+		f.printed = t.process.Printed()
+	}
+	return f
+}
+
+// abandon gives up a request. A shared process cancels the call, and any other process ends.
+func (t *talk) abandon(a *answer) {
+	t.process.forget(a)
+	if !t.sharesProcess {
+		t.process.retired.Store(true)
+	}
+	t.release()
+}

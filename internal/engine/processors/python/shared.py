@@ -1,0 +1,101 @@
+# Runs the calls of many batches at once. Each request is one call.
+import asyncio
+import queue
+import threading
+
+
+class Shared:
+    """Answers each request in a task of one event loop. A plain function runs in threads."""
+
+    def __init__(self, wire, settings):
+        self.wire, self.timeout = wire, settings["timeout"]
+        self.tasks = {}  # by request
+        self.idle = []  # the inboxes of threads that have no call
+        self.loop = asyncio.new_event_loop()
+        asyncio.set_event_loop(self.loop)
+        allow_many_files()
+        self.function, self.asynchronous = load(settings, self.loop.run_until_complete)
+
+    def serve(self):
+        self.ended = self.loop.create_future()
+        self.loop.add_reader(self.wire.source, self.receive)
+        self.loop.run_until_complete(self.ended)
+        running = [task for task in self.tasks.values() if task.cancel()]
+        if running:
+            self.loop.run_until_complete(asyncio.wait(running))
+
+    def receive(self):
+        try:
+            letter, request, arguments = self.wire.receive()
+        except Exception as error:  # the loop would only log it, and the worker would wait forever
+            return self.ended.set_exception(error)
+        if not letter:
+            self.loop.remove_reader(self.wire.source)
+            self.ended.set_result(None)
+        elif letter != b"X":
+            results = (Results if letter == b"C" else Tables)(self.wire, request)
+            self.tasks[request] = self.loop.create_task(self.answer(request, arguments[0], results))
+            self.tasks[request].add_done_callback(lambda _: self.tasks.pop(request))
+        elif request in self.tasks:
+            self.tasks[request].cancel()
+
+    async def answer(self, request, argument, results):
+        def call():
+            result = self.function(argument)
+            return result if is_pending(result) else results.take(result)
+
+        def expire():
+            nonlocal kind
+            kind = "stuck" if in_thread else "timeout"  # a thread can't be interrupted
+            self.tasks[request].cancel()
+
+        kind, in_thread = "raised", not self.asynchronous
+        timer = self.timeout and self.loop.call_later(self.timeout, expire)
+        try:
+            pending, failure = await self.in_thread(call) if in_thread else (call(), None)
+            in_thread = False
+            if failure is not None:
+                raise failure
+            if pending is not None:
+                await settle(pending, results)
+            self.wire.answer(request, 1, results.flush())
+        except BaseException as error:
+            self.wire.answer(request, error=error, kind=kind)
+        if timer:
+            timer.cancel()
+
+    def in_thread(self, call):
+        """Returns a future of the call's result and error. Unlike those of an executor, the
+        threads don't delay the end of the process."""
+        if self.idle:
+            inbox = self.idle.pop()
+        else:
+            inbox = queue.SimpleQueue()
+            threading.Thread(target=self.work, args=(inbox,), daemon=True).start()
+        future = self.loop.create_future()
+        inbox.put((call, future))
+        return future
+
+    def work(self, inbox):
+        def finish(future, outcome):
+            self.idle.append(inbox)
+            if not future.cancelled():
+                future.set_result(outcome)
+
+        while True:
+            call, future = inbox.get()
+            try:
+                outcome = call(), None
+            except BaseException as error:
+                outcome = None, error
+            self.loop.call_soon_threadsafe(finish, future, outcome)
+
+
+def allow_many_files():
+    """Raises the limit on open files, because each call may have a connection."""
+    import resource
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 10240)), hard))
+    except (OSError, ValueError):
+        pass

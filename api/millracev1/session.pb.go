@@ -1280,9 +1280,7 @@ type Stop struct {
 	// Set if the record at `at` failed in all its calls.
 	Failure *Failure `protobuf:"bytes,2,opt,name=failure,proto3" json:"failure,omitempty"`
 	// With `failure`: the position after that record.
-	FailedTo int64 `protobuf:"varint,3,opt,name=failed_to,json=failedTo,proto3" json:"failed_to,omitempty"`
-	// With `failure`: the time since the record's first failed call.
-	Failing       *durationpb.Duration `protobuf:"bytes,4,opt,name=failing,proto3" json:"failing,omitempty"`
+	FailedTo      int64 `protobuf:"varint,3,opt,name=failed_to,json=failedTo,proto3" json:"failed_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1336,13 +1334,6 @@ func (x *Stop) GetFailedTo() int64 {
 		return x.FailedTo
 	}
 	return 0
-}
-
-func (x *Stop) GetFailing() *durationpb.Duration {
-	if x != nil {
-		return x.Failing
-	}
-	return nil
 }
 
 // Failure describes an error.
@@ -3127,12 +3118,11 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\x12%\n" +
 	"\x04stop\x18\x10 \x01(\v2\x11.millrace.v1.StopR\x04stop\x123\n" +
 	"\aseeking\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\aseeking\x123\n" +
-	"\aloading\x18\x12 \x01(\v2\x19.google.protobuf.DurationR\aloading\"\x98\x01\n" +
+	"\aloading\x18\x12 \x01(\v2\x19.google.protobuf.DurationR\aloading\"c\n" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
-	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\x123\n" +
-	"\afailing\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\afailing\"\x85\x02\n" +
+	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\"\x85\x02\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -3403,53 +3393,52 @@ var file_millrace_v1_session_proto_depIdxs = []int32{
 	31, // 26: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
 	31, // 27: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
 	14, // 28: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
-	31, // 29: millrace.v1.Stop.failing:type_name -> google.protobuf.Duration
-	16, // 30: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	15, // 31: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	14, // 32: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	7,  // 33: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	30, // 34: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	33, // 35: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
-	21, // 36: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
-	22, // 37: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	24, // 38: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	27, // 39: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	28, // 40: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	31, // 41: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	3,  // 42: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
-	7,  // 43: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	31, // 44: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	31, // 45: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	6,  // 46: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
-	6,  // 47: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	34, // 48: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	35, // 49: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	32, // 50: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	36, // 51: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	15, // 52: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	37, // 53: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
-	23, // 54: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
-	6,  // 55: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 56: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 57: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	26, // 58: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	19, // 59: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	31, // 60: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	14, // 61: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	25, // 62: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
-	23, // 63: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
-	31, // 64: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	19, // 65: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
-	38, // 66: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	6,  // 67: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	6,  // 68: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 69: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	20, // 70: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	70, // [70:71] is the sub-list for method output_type
-	69, // [69:70] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	16, // 29: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	15, // 30: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	14, // 31: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	7,  // 32: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	30, // 33: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	33, // 34: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	21, // 35: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
+	22, // 36: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
+	24, // 37: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	27, // 38: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	28, // 39: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	31, // 40: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	3,  // 41: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
+	7,  // 42: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	31, // 43: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	31, // 44: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	6,  // 45: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
+	6,  // 46: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
+	34, // 47: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	35, // 48: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	32, // 49: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	36, // 50: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	15, // 51: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	37, // 52: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	23, // 53: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
+	6,  // 54: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 55: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 56: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	26, // 57: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	19, // 58: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	31, // 59: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	14, // 60: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	25, // 61: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	23, // 62: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
+	31, // 63: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	19, // 64: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	38, // 65: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	6,  // 66: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	6,  // 67: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 68: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	20, // 69: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	69, // [69:70] is the sub-list for method output_type
+	68, // [68:69] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }

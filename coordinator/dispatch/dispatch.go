@@ -8,6 +8,7 @@ package dispatch
 import (
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log/consensus"
@@ -38,11 +39,11 @@ type Dispatcher struct {
 	log    Log // nil if nothing is kept
 	shell  Shell
 
-	durable  uint64                 // the number of durable facts
-	promised []ledger.Order         // orders and functions that have no mark yet
-	waiting  []batch                // by rising mark
-	held     map[plan.Fence]bool    // grants that wait for the log
-	refunds  []ledger.CreditGranted // for held grants that were revoked
+	durable  uint64                   // the number of durable facts
+	promised []ledger.Order           // orders and functions that have no mark yet
+	waiting  []batch                  // by rising mark
+	held     map[plan.Fence]*pb.Lease // grants that wait for the log
+	refunds  []ledger.CreditGranted   // for held grants that were revoked
 }
 
 // batch is the promises that wait for one mark of the log.
@@ -55,7 +56,7 @@ type batch struct {
 // New returns the dispatcher of a term. Durable is the number of facts at its start. Without a
 // log, every fact counts as durable at once.
 func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
-	return &Dispatcher{ledger: l, log: log, shell: shell, durable: durable, held: map[plan.Fence]bool{}}
+	return &Dispatcher{ledger: l, log: log, shell: shell, durable: durable, held: map[plan.Fence]*pb.Lease{}}
 }
 
 // Step gives the ledger an event, logs its facts and dispatches its orders. Call Settle after
@@ -143,7 +144,7 @@ func (d *Dispatcher) dispatch(order ledger.Order) {
 			return
 		}
 	case ledger.Revoke:
-		if d.held[o.Fence] {
+		if d.held[o.Fence] != nil {
 			d.revokeHeld(o)
 			return
 		}
@@ -154,9 +155,9 @@ func (d *Dispatcher) dispatch(order ledger.Order) {
 // hold delays a grant until the log is durable up to here.
 func (d *Dispatcher) hold(g ledger.Grant) {
 	fence := plan.FenceOf(g.Lease.Fence)
-	d.held[fence] = true
+	d.held[fence] = g.Lease
 	d.Promise(func() {
-		if d.held[fence] && d.jobRuns(g) {
+		if d.held[fence] != nil && d.jobRuns(g) {
 			d.shell.Do(g)
 		}
 		delete(d.held, fence)
@@ -172,8 +173,11 @@ func (d *Dispatcher) jobRuns(g ledger.Grant) bool {
 // revokeHeld cancels a grant that the worker has never seen, and refunds the worker's credit.
 // A recall (IfWaiting) is only a request, and is dropped.
 func (d *Dispatcher) revokeHeld(r ledger.Revoke) {
-	if !r.IfWaiting {
-		delete(d.held, r.Fence)
+	if r.IfWaiting {
+		return
+	}
+	lease := d.held[r.Fence]
+	if delete(d.held, r.Fence); !lease.Guest {
 		d.refunds = append(d.refunds, ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, Unsent: true})
 	}
 }

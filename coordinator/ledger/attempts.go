@@ -52,7 +52,7 @@ func (l *Ledger) allowanceOf(t *task) allowance {
 		return allowance{attempts: timedPlans, losses: unlimited}
 	case t.kind >= plan.KindHalve: // lastErr is the failure of processing, not of this lease
 		return allowance{attempts: usual, losses: unlimited, insists: true}
-	case !t.ofSource():
+	case !t.ofRecords():
 		return allowance{attempts: own, losses: unlimited}
 	case k.isSerial() && k.job.Settings.MaxAttempts == 0: // a stream waits out an outage
 		return allowance{attempts: unlimited, losses: lostStreams - 1}

@@ -17,8 +17,8 @@ import (
 // log2(n)+1 failures, and the good halves count at once (F. K. Hwang, JASA 1972). A worker finds
 // the record boundary for the cut, in a lease of KindHalve.
 
-// ofSource reports whether the task processes records of fragments.
-func (t *task) ofSource() bool { return t.kind == plan.KindProcess && t.work.scans() }
+// ofRecords reports whether the task processes records that can be told apart by their positions.
+func (t *task) ofRecords() bool { return t.kind == plan.KindProcess && t.work.hasRecords() }
 
 // wantsAll reports whether the batch needs a whole worker.
 func (t *task) wantsAll() bool {
@@ -37,7 +37,7 @@ func (l *Ledger) shouldHalve(t *task) bool {
 // divisible reports whether the batch may be halved at all. If the user's code sees batch bounds,
 // that requires --max-bad.
 func (t *task) divisible() bool {
-	if !t.ofSource() || t.indivisible {
+	if !t.ofRecords() || t.indivisible {
 		return false
 	}
 	s := t.work.plan
@@ -97,7 +97,7 @@ func (l *Ledger) split(t *task, at []int64) {
 	var parts []*task
 	for _, to := range append(slices.Clone(at), int64(t.to)) {
 		n := l.addTask(k, from, plan.Position(to))
-		n.spent, n.inherited, n.firstFailure, n.lastErr, n.timedOut = t.spent, t.spent, t.firstFailure, t.lastErr, t.timedOut
+		n.spent, n.inherited, n.firstFailure, n.lastErr = t.spent, t.spent, t.firstFailure, t.lastErr
 		n.partOf = t.origin()
 		n.slots, n.isolated = t.slots, t.isolated
 		for _, x := range t.excluded {
@@ -123,7 +123,7 @@ func (l *Ledger) split(t *task, at []int64) {
 func (l *Ledger) giveUp(t *task) {
 	k := t.work
 	switch {
-	case !t.ofSource(), plan.Whole(k.plan):
+	case !t.ofRecords(), plan.Whole(k.plan):
 		l.failJobBy(t, spentReason(t))
 	case failures[t.lastErr.class].certain && k.durable.Batches > 0, k.doneAt() > t.firstFailure:
 		l.setAside(t)
@@ -224,7 +224,15 @@ func (j *job) maxBad(o *pb.Outcome) uint64 {
 	if j.MaxBad().Share == 0 || j.Plan == nil {
 		return j.MaxBad().Records
 	}
-	var all int64
+	if k := j.work; k.overRecords() { // the share refers to this stage's own records
+		return uint64(j.badRecords()-k.durable.Sum.GetRecordsSkipped()) + j.MaxBad().Of(float64(k.durable.Width))
+	}
+	var all, allowed int64
+	for n, g := range j.Stages {
+		if plan.OverRecords(j.StagePlan(n)) {
+			allowed += g.Sum.GetRecordsSkipped()
+		}
+	}
 	for n, g := range j.Scans() {
 		done, in, out := g.Done.Size, g.Sum.GetRecordsIn(), g.Sum.GetRecordsOut()
 		grows := g == j.work.durable && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindSetAside)
@@ -241,14 +249,14 @@ func (j *job) maxBad(o *pb.Outcome) uint64 {
 		}
 		all += in
 	}
-	return j.MaxBad().Of(float64(all))
+	return j.MaxBad().Of(float64(all)) + uint64(allowed)
 }
 
 // hopeless is the number of bad records beyond which a job with a percentage stops looking for more in
 // failed batches. Each one costs several attempts, so a stage that fails on most records would take days
 // to reach the input's end. It is the percentage of twice the records that the input seems to have.
 func (j *job) hopeless() uint64 {
-	if j.MaxBad().Share == 0 || j.Plan == nil {
+	if j.MaxBad().Share == 0 || j.Plan == nil || j.work.overRecords() {
 		return anyBad
 	}
 	var records, read, size float64

@@ -42,7 +42,7 @@ func (k *work) noSuccess() bool { return k.durable.Batches == k.durable.EarlierB
 // that are retried are expected to fail with the same error.
 func (t *task) countsForBreaker() bool {
 	switch k := t.work; {
-	case !t.ofSource() || k.retriesLetters() || k.breaker.disabled:
+	case !t.ofRecords() || k.retriesLetters() || k.breaker.disabled:
 		return false
 	case k.mayAllBeBad():
 		return !t.divisible()

@@ -28,9 +28,9 @@ type Config struct {
 	// MaxLost is how often in a row a batch may be lost with its worker without spending an
 	// attempt.
 	MaxLost uint32
-	// Stuck is the least time that a batch may run without progress. StuckPart is the same for a
-	// part of a batch that was stuck.
-	Stuck, StuckPart time.Duration
+	// Stuck is how long other batches wait for one that makes no progress: a trial, a batch that runs
+	// alone, or one whose parts have overtaken it.
+	Stuck time.Duration
 	// Race starts speculative execution when a batch's remaining time is this many times that of a
 	// new attempt. 0 turns speculation off.
 	Race float64
@@ -106,7 +106,7 @@ func DefaultConfig() Config {
 		},
 		Grace: 10 * time.Second, StandStill: 200 * time.Millisecond,
 		BackoffMin: 100 * time.Millisecond, BackoffMax: 30 * time.Second, RecallAfter: 20 * time.Millisecond,
-		LoneBytes: 4 << 20, MaxLost: 3, Stuck: time.Minute, StuckPart: time.Second, Race: 1.5, Alike: 4, BreakerMax: time.Minute,
+		LoneBytes: 4 << 20, MaxLost: 3, Stuck: time.Minute, Race: 1.5, Alike: 4, BreakerMax: time.Minute,
 		PreemptAfter: 30 * time.Second, PlanTime: 10 * time.Minute,
 		MergeFanIn: 64, MergeBytes: 8 << 20,
 		InlineBytes: 16 << 10, MaxInline: 8 << 20, MaxOutputs: 500_000, UnreadBytes: 1 << 30, UnreadOutputs: 2_000,

@@ -87,6 +87,9 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 		return
 	}
 	l.totals.Failed[e.class]++
+	if !plan.OfWorker(e.class) && !t.runsOnce() {
+		x.noteCalled()
+	}
 	if row.blames {
 		l.blameWorker(x.worker, t)
 	}
@@ -153,7 +156,6 @@ func (t *task) remember(e attemptError, now plan.Time) {
 	default:
 		t.lastErr = e
 	}
-	t.timedOut = t.timedOut || e.class == plan.ClassKilledTime
 	t.firstFailure = cmp.Or(t.firstFailure, now)
 }
 
@@ -163,7 +165,7 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 	case row.ends, class == plan.ClassNoRoom && l.cfg.LoneWorker: // there is no other disk
 		l.failJobBy(t, FailedForGood)
 	case spends && t.work.job.overBudget():
-		l.failJobBy(t, spentReason(t)+", and the job has used up its retry budget")
+		l.failJobBy(t, spentReason(t)+overBudget)
 	case t.usedUp():
 		l.abandon(t)
 	case class == plan.ClassExpired && spends && l.exhausted(t): // no record is known to be bad, so none is set aside
@@ -267,6 +269,8 @@ func (l *Ledger) excludeFromTask(t *task, x exclusion) {
 // FailedForGood is the reason of a job that failed with a permanent error. The worker's error is
 // the full explanation.
 const FailedForGood = "a batch failed for good"
+
+const overBudget = ", and the job has used up its retry budget"
 
 func spentReason(t *task) string {
 	times := ""

@@ -42,7 +42,7 @@ func (l *Ledger) jobBlocked(j *job) why.Reason {
 
 // full reports whether the job is at its concurrency limit.
 func (j *job) full() bool {
-	limit := int(j.Settings.Limits.GetConcurrency())
+	limit := j.work.concurrency()
 	return limit > 0 && j.leases >= limit
 }
 
@@ -63,6 +63,9 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	}
 	if l.reservedForOthers(w, t) {
 		return why.Reason{Kind: why.Reserved}
+	}
+	if l.needsNoSlot(t, w) {
+		return why.Reason{Kind: why.Limit, N: t.work.job.leases}
 	}
 	if demand := w.Demand(); demand != workers.NoDemand { // this includes a quarantined worker on trial
 		mayWait := demand != workers.Ahead || t.short(w) && !l.loads[w].stalled
@@ -179,7 +182,7 @@ func (l *Ledger) readable(k *work) plan.Position {
 	}
 	read := max(k.job.Read, k.job.sent)
 	if !g.Apart || g.Bytes < l.cfg.UnreadBytes && len(g.Done.List)-g.Done.After(read) < l.cfg.UnreadOutputs {
-		return g.Width
+		return k.enoughAt()
 	}
 	if read == g.Front {
 		return g.Front
@@ -190,7 +193,7 @@ func (l *Ledger) readable(k *work) plan.Position {
 // cutFor sizes a batch for a worker at the start of a free range. It doesn't add the task.
 func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task {
 	t := task{work: k, kind: k.kind, from: from, to: to}
-	if !k.scans() && !k.partitioned() {
+	if !k.hasRecords() && !k.partitioned() {
 		return t
 	}
 	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: k.pace.of(w), Most: k.durable.Most, Shared: k.input.Shared}
@@ -199,6 +202,13 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 	}
 	if k.partitioned() {
 		t.to = k.input.End(from, to, &l.cfg.Sizes, l.cfg.LoneBytes, ask)
+		return t
+	}
+	if k.sizedByCalls() {
+		if k.limited() {
+			ask.Most = min(cmp.Or(ask.Most, endOfInput), k.callsForLimit(ask.Slots))
+		}
+		t.to = k.callPace.End(k.layout, from, to, &l.cfg.Sizes, ask)
 		return t
 	}
 	if limit := k.plan.PrefixLimit; limit != nil {
@@ -213,12 +223,7 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 type pace struct {
 	mean   float64
 	worker map[plan.WorkerID]float64
-	recent [32]timing // of the last batches
-	n      int
 }
-
-// timing is a batch's size and duration.
-type timing struct{ positions, seconds float64 }
 
 // smoothing is the weight of a new measurement.
 const smoothing = 0.3
@@ -236,30 +241,13 @@ func (p *pace) learn(w *workers.Worker, positions plan.Position, took plan.Durat
 	}
 	p.mean, p.worker[w.Worker] = smooth(p.mean), smooth(p.worker[w.Worker])
 	w.Speed += smoothing * (measured/p.mean - w.Speed)
-	p.recent[p.n%len(p.recent)] = timing{float64(positions), float64(positions) / measured}
-	p.n++
 }
 
-// guess sets the pace from a previous leader's totals or a running batch's progress. It assumes
-// that slow batches take four times the mean.
+// guess sets the pace from a previous leader's totals or a running batch's progress.
 func (p *pace) guess(positions float64, took time.Duration) {
 	if positions > 0 && took > 0 {
 		p.mean = positions / took.Seconds()
-		p.recent[0], p.n = timing{positions, 4 * took.Seconds()}, 1
 	}
-}
-
-// slowest returns the seconds for some positions at the pace of the slowest recent batch, or 0 if
-// there is none. A tiny batch is mostly overhead, so its time is scaled up as if it had the mean size.
-func (p *pace) slowest(positions float64) (seconds float64) {
-	recent, mean := p.recent[:min(p.n, len(p.recent))], 0.0
-	for _, b := range recent {
-		mean += b.positions / float64(len(recent))
-	}
-	for _, b := range recent {
-		seconds = max(seconds, b.seconds*positions/max(b.positions, min(positions, mean)))
-	}
-	return seconds
 }
 
 // of returns a worker's pace. Without a measurement, it scales the mean by the worker's speed.
@@ -283,5 +271,5 @@ func (t *task) estimate(w *workers.Worker) plan.Duration {
 // where the next free slot can take them.
 func (t *task) short(w *workers.Worker) bool {
 	d := t.estimate(w)
-	return d > 0 && d <= w.Ahead
+	return d > 0 && d <= w.Ahead && !t.mayShare()
 }

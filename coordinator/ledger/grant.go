@@ -33,6 +33,7 @@ func (l *Ledger) match() {
 		l.offerRound()
 		l.feedWoken()
 	}
+	l.inviteGuests()
 	clear(l.woken)
 	l.woken = l.woken[:0]
 }
@@ -130,7 +131,7 @@ func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 
 // spreads reports whether a batch covers its stage, and is large enough to use several slots.
 func (l *Ledger) spreads(t *task) bool {
-	return t.lone() && (t.work.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
+	return t.lone() && !t.work.mayStop() && (t.work.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
 }
 
 // takesFreeSlots reports whether a batch that spreads gets all free slots of its worker. Those
@@ -141,9 +142,8 @@ func (l *Ledger) takesFreeSlots(t *task) bool {
 	return l.spreads(t) && t.slots == usualSlots && mayRiskPreemption
 }
 
-// grant leases a batch to a worker. Every new lease starts here; adopt takes over existing leases.
+// grant leases a batch to a worker that has credit.
 func (l *Ledger) grant(t *task, w *workers.Worker) {
-	l.lastLease++
 	k, slots := t.work, 1
 	if t.wantsAll() || l.takesFreeSlots(t) {
 		slots = w.Free()
@@ -152,6 +152,15 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 		}
 		slots = max(slots, 1)
 	}
+	w.Credit--
+	l.grantSlots(t, w, slots)
+}
+
+// grantSlots leases a batch with some slots, or with none as a guest. Every new lease starts here; adopt
+// takes over existing leases.
+func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
+	l.lastLease++
+	k := t.work
 	if k.breaker.until > 0 {
 		k.breaker.began, k.breaker.origin = l.now, t.origin()
 		l.scheduleJob(k.job, l.now.Add(l.cfg.Stuck), l.jobDue)
@@ -159,7 +168,6 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 	if j := k.job; j.Settings.Replaces != 0 && j.Checkpoint() == nil {
 		k.basis = l.state.Facts // the lease depends on the replaced job's plan or latest checkpoint
 	}
-	w.Credit--
 	x := l.assign(t, w, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, Basis: k.basis}, slots)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
 	if k.commits() || t.runsOnce() { // neither can be undone
@@ -211,7 +219,7 @@ func (t *task) lone() bool {
 // bytesOf is the size of a batch's input.
 func (l *Ledger) bytesOf(t *task) int64 {
 	k := t.work
-	if k.scans() {
+	if k.hasRecords() {
 		return k.layout.SizeOf(t.from, t.to)
 	}
 	return k.input.Shared + k.input.Divided/int64(k.durable.Width)*int64(t.to-t.from)
@@ -219,7 +227,12 @@ func (l *Ledger) bytesOf(t *task) int64 {
 
 // assign creates a lease, and charges it to its worker, job and user.
 func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int) *lease {
-	x := &lease{fence: fence, task: t, kind: t.kind, worker: w, granted: l.now, slots: slots, limit: l.timeout(t)}
+	x := &lease{fence: fence, task: t, kind: t.kind, worker: w, granted: l.now, slots: slots, limit: l.timeout(t), callFor: l.callFor(t)}
+	if x.guest() {
+		x.running, x.began = true, l.now
+	} else if t.mayShare() {
+		l.addHost(x)
+	}
 	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
 	x.alone = t.isolated && w.Leases == 0
 	t.enter(taskLeased)
@@ -257,6 +270,7 @@ func (l *Ledger) describe(x *lease) *pb.Lease {
 	d := &pb.Lease{
 		Fence: x.fence.Proto(), Kind: t.kind, Range: t.rangeOf().Proto(), Batch: t.number, Attempt: t.tries,
 		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), MayRestart: t.mayRestart(),
+		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall,
 	}
 	if bad, may := uint64(j.badRecords()), j.maxBad(nil); bad < may {
 		d.MaySkip = may - bad
@@ -286,9 +300,12 @@ func (l *Ledger) describe(x *lease) *pb.Lease {
 		d.Splits = t.splits()
 	}
 	for _, r := range k.reads {
-		if r.Table != "" {
+		switch {
+		case r.Table != "":
 			d.Tables = append(d.Tables, &pb.Outputs{Outputs: t.inputs(r)})
-		} else {
+		case k.overRecords():
+			d.Inputs, d.InputsFrom = t.numberedInputs()
+		default:
 			d.Inputs = t.inputs(r)
 		}
 	}
@@ -330,7 +347,7 @@ const (
 	lost                     // the worker is dead, or doesn't have it
 	crashed                  // the worker's process crashed, and was restarted
 	expired                  // the worker was silent for too long
-	stuck                    // it ran far too long
+	stuck                    // it did not stop at its time limit
 	superseded               // its range is done, or no longer needed
 )
 
@@ -349,6 +366,7 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	waited := x.waits()
 	delete(l.leases, x.fence)
 	l.loads[w].remove(x)
+	l.removeHost(x)
 	l.fillSlots(w)
 	if x.duplicate {
 		t.work.duplicates = without(t.work.duplicates, x)
@@ -380,10 +398,14 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	case t.runsOnce() && how != returned && how != stuck:
 		l.interrupt(x, cmp.Or(reason, "worker "+string(w.Worker)+" was stopped or lost"))
 	case how == crashed && !waited:
+		x.noteCalled()
 		l.isolate(x, took)
 	case class != plan.ClassUnspecified && !waited:
 		l.fail(x, attemptError{class: class, reason: reason}, took)
 	default:
+		if how != returned && !waited {
+			x.noteCalled()
+		}
 		l.makeReady(t)
 	}
 	l.requeue(j)
@@ -516,6 +538,9 @@ func (l *Ledger) recall() {
 // recallFor recalls a busy worker's newest lease if it has waited for long and fits w.
 func (l *Ledger) recallFor(w, from *workers.Worker) bool {
 	list := l.loads[from].leases
+	for list[len(list)-1].guest() {
+		list = list[:len(list)-1]
+	}
 	x := list[len(list)-1]
 	if !l.mayRecall(x) || l.now.Sub(x.granted) < l.cfg.RecallAfter || l.fit(x.task, w).Kind != why.Nothing {
 		return false
@@ -524,7 +549,7 @@ func (l *Ledger) recallFor(w, from *workers.Worker) bool {
 	return true
 }
 
-func (l *Ledger) mayRecall(x *lease) bool { return !x.started && l.now >= x.recallAt }
+func (l *Ledger) mayRecall(x *lease) bool { return !x.started && !x.guest() && l.now >= x.recallAt }
 
 // recallLease asks a worker to return a lease unless it has started. The request may be repeated
 // later, because it is lost if the session breaks, or if the grant still waits for the log.

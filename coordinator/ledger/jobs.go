@@ -50,10 +50,11 @@ type work struct {
 	pool       *pool
 	durable    *state.Stage
 	plan       *pb.StagePlan // nil for planning
-	layout     *cut.Layout   // of a scanning stage
+	layout     *cut.Layout   // of a stage whose positions locate records
 	reads      []*pb.Read
-	input      cut.Exchange // the sizes of the reads
-	free       cut.Set      // positions that are not cut yet
+	input      cut.Exchange           // the sizes of the reads
+	numbered   cut.Spans[*state.Span] // the outputs that a stage over records reads, by its positions
+	free       cut.Set                // positions that are not cut yet
 	tasks      cut.Spans[*task]
 	duplicates []*lease // leases whose ranges other tasks also process
 	raced      cut.Set  // ranges that have had speculative execution, which happens once
@@ -69,8 +70,10 @@ type work struct {
 	unpacked      bool                // its inputs are too large for a lease until they are packed
 	tooManyInputs bool                // it reads more than MaxOutputs
 	pace          pace
+	callPace      cut.CallPace
+	called        cut.Set  // positions that the user's code has seen in attempts that don't count
+	hosts         []*lease // the next one to get a guest first
 	breaker       breaker
-	parked        bool       // a task is or was parked, or a suspect
 	suspects      bool       // a task may be a suspect
 	recent        [2]success // of two different workers, the latest first
 	status        string     // of a stream, as last reported by any of its leases
@@ -92,6 +95,7 @@ type lease struct {
 	slots      int
 	cost       int64         // the estimate charged to its job, in nanoseconds
 	limit      time.Duration // its time limit; 0 for none
+	callFor    time.Duration // see Lease.call_for
 	running    bool          // it has a slot, going by the grant order
 	began      plan.Time     // when it got the slot
 	started    bool          // the worker has reported its start
@@ -152,7 +156,10 @@ func (l *Ledger) beginWork(j *job) {
 	}
 	if k.scans() {
 		k.layout = cut.New(j.Plan, k.plan)
+	} else if k.overRecords() {
+		k.numberInputs()
 	}
+	k.callPace.Calls = k.calls()
 	l.packInputs(k)
 	k.pool = l.acquirePool(k)
 	if j.work != nil {

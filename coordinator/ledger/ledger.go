@@ -38,6 +38,7 @@ type Ledger struct {
 	candidates heapOf[*job]        // scratch space of turns
 	excluding  map[plan.JobID]bool // jobs whose current stage has excluded a worker
 	leases     map[plan.Fence]*lease
+	hosted     []*work // the stages that have hosts
 	lastGrant  plan.Time
 	lastLease  uint64 // the number of the last lease
 

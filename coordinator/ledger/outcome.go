@@ -37,6 +37,9 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 	refused := ""
 	if plan.Succeeded(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), x.whyNotOf(o))
+		if refused == "" && o.Stop != nil && !l.jobs[r.Job].work.mayStop() {
+			refused = "its batch may not end early"
+		}
 	}
 	if refused != "" && (l.state.Holds(r, o.Output.GetObject()) || l.state.HoldsLetters(r.Job, o.Letters.GetObject())) {
 		l.promise(Acknowledge{w.Worker, w.Session, fence, ""}) // a repeated report of the winner
@@ -54,6 +57,8 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 			l.cancelRange(x.task.work, x.task.from, x.task.to, refused)
 			l.requeue(x.task.work.job)
 		}
+	case plan.Succeeded(o.Class) && o.Stop != nil:
+		l.batchStopped(x, w, o)
 	case plan.Succeeded(o.Class):
 		l.batchDone(x, w, o)
 	case x != nil:
@@ -151,7 +156,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
 	l.cancelRange(k, r.From, r.To, "the batch is done")
 	k.free.Cut(r.From, r.To)
 	f := &facts.RangeDone{
-		At: int64(l.now), Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: o.Counters, Elapsed: o.Elapsed, Plan: o.Plan,
+		At: int64(l.now), Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: k.withRepeats(o), Elapsed: o.Elapsed, Plan: o.Plan,
 		Letters: o.Letters, Last: o.Last && k.isSerial(),
 	}
 	if k.isSerial() {
@@ -198,7 +203,10 @@ func (l *Ledger) replace(by *job) {
 // succeeded learns from a success: it updates the speeds, and closes the breaker.
 func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *pb.Outcome) {
 	if x != nil {
-		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), o.Elapsed.AsDuration())
+		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), workTime(o))
+		if k.sizedByCalls() {
+			k.learnCalls(x, o)
+		}
 	}
 	if w.State() == pb.WorkerState_WORKER_STATE_QUARANTINED {
 		l.notifyWorker(w)

@@ -103,8 +103,11 @@ func (l *Ledger) leavePools(w *workers.Worker) {
 	h.pools = nil
 }
 
-// slotsFor counts the slots that could run a stage. The result is at least 1.
+// slotsFor counts the batches of a stage that could run at once. The result is at least 1.
 func (l *Ledger) slotsFor(k *work) int {
+	if k.shared() {
+		return k.concurrency()
+	}
 	p := k.pool
 	if p.slotsAt != l.fleet.Version {
 		p.slots, p.slotsAt = 0, l.fleet.Version
@@ -121,7 +124,7 @@ func (l *Ledger) slotsFor(k *work) int {
 			slots -= w.Slots
 		}
 	}
-	if limit := int(k.job.Settings.Limits.GetConcurrency()); limit > 0 {
+	if limit := k.concurrency(); limit > 0 {
 		slots = min(slots, limit)
 	}
 	return max(min(slots, l.coresFor(k)), 1)

@@ -69,7 +69,7 @@ func (l *Ledger) preemptAfter(x *lease) time.Duration {
 // ahead, or the two users would only swap places.
 func (l *Ledger) mustYield(x *lease, s *share) bool {
 	j := x.task.work.job
-	if !x.running || x.task.work.commits() { // a commit that stops leaves the output half replaced
+	if !x.running || x.guest() || x.task.work.commits() { // a commit that stops leaves the output half replaced
 		return false
 	}
 	outranked := j.user.running >= s.user.running+2 && j.Settings.Priority <= s.priority

@@ -2,12 +2,10 @@ package ledger
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -47,7 +45,6 @@ func (l *Ledger) race() {
 	}
 	if !l.catchingUp() {
 		for _, j := range jobs {
-			l.splitSilent(j)
 			l.cancelSuperseded(j)
 		}
 	}
@@ -106,36 +103,9 @@ func (l *Ledger) speculate(t *task, w *workers.Worker) {
 // detachLease separates a lease from its task. Its outcome still counts if it comes first.
 func (l *Ledger) detachLease(t *task) {
 	t.lease.duplicate = true
+	t.lease.noteCalled()
 	t.work.duplicates = append(t.work.duplicates, t.lease)
 	t.enter(taskUndecided)
-}
-
-// splitSilent halves batches that make no progress while their expected duration is unknown. Free
-// slots run the parts, which isolates a record that hangs.
-func (l *Ledger) splitSilent(j *job) {
-	k := j.work
-	for i := 0; i < len(k.tasks.List) && l.fleet.Free > 0; i++ {
-		t := k.tasks.List[i].Value
-		if t.phase == taskLeased && l.maySplitSilent(t) && l.silentFor(t.lease) > l.cfg.Stuck {
-			t.timedOut = true
-			l.detachLease(t)
-			l.changeKind(t, plan.KindHalve)
-			l.requeue(j)
-		}
-	}
-}
-
-// maySplitSilent reports whether splitSilent is responsible for a batch: its parts may run beside
-// it, and no time limit will stop it.
-func (l *Ledger) maySplitSilent(t *task) bool {
-	k := t.work
-	switch {
-	case !t.ofSource() || t.indivisible || !k.cutsAnywhere():
-		return false
-	case k.runsOnce() && !k.job.allowsBad(): // the parts would run its records a second time
-		return false
-	}
-	return l.stuckAfter(t) == 0 && !k.job.hasTimeout()
 }
 
 // silentFor returns how long a lease has made no progress; 0 before its start.
@@ -213,7 +183,7 @@ func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
 
 // tooLarge reports whether a batch would be cut into several at the speed that is now known.
 func (l *Ledger) tooLarge(t *task, w *workers.Worker, takes time.Duration) bool {
-	if takes < 2*l.cfg.Sizes.Target || !t.ofSource() || !t.work.cutsAnywhere() {
+	if takes < 2*l.cfg.Sizes.Target || !t.ofRecords() || !t.work.cutsAnywhere() {
 		return false
 	}
 	next := l.cutFor(t.work, w, t.from, t.to)
@@ -236,7 +206,7 @@ func (l *Ledger) timeLeft(x *lease) time.Duration {
 	return age
 }
 
-// progress records a lease's progress, and ends the lease if it is stuck.
+// progress records a lease's progress.
 func (l *Ledger) progress(x *lease, p *pb.Progress) {
 	if k := x.task.work; k.isSerial() && p.Status != x.read.GetStatus() { // a new lease has no status at first
 		k.status = p.Status
@@ -245,14 +215,6 @@ func (l *Ledger) progress(x *lease, p *pb.Progress) {
 	if !x.started || !sameProgress(p, x.read) {
 		x.started, x.read, x.progressAt = true, p, l.now
 		l.estimatePace(x)
-		return
-	}
-	if l.isStuck(x) {
-		reason := fmt.Sprintf("the batch has read nothing for %v", why.Shown(l.silentFor(x)))
-		if usual := x.task.slowDuration(); usual > 0 {
-			reason += fmt.Sprintf(", while batches of its size take %v", why.Shown(usual))
-		}
-		l.end(x, stuck, reason+" (--timeout allows more time)")
 	}
 }
 
@@ -260,61 +222,13 @@ func sameProgress(a, b *pb.Progress) bool {
 	return a.GetRecords() == b.GetRecords() && a.GetBytes() == b.GetBytes() && a.GetStatus() == b.GetStatus()
 }
 
-// isStuck reports whether a lease has made no progress for so long that the ledger ends it. A
-// duplicate may continue, because other leases already cover its range.
-func (l *Ledger) isStuck(x *lease) bool {
-	if l.catchingUp() || x.duplicate || x.task.work.job.hasTimeout() {
-		return false
-	}
-	patience := l.stuckAfter(x.task)
-	return patience > 0 && l.silentFor(x) > patience
-}
-
 // estimatePace guesses a stage's pace from a running batch, if there is no measurement yet.
 func (l *Ledger) estimatePace(x *lease) {
 	t := x.task
-	if t.kind != plan.KindProcess || t.work.pace.n > 0 {
+	if t.kind != plan.KindProcess || t.work.pace.mean > 0 {
 		return
 	}
 	if size := l.bytesOf(t); x.read.GetBytes() < size {
 		t.work.pace.guess(float64(t.to-t.from)*float64(x.read.GetBytes())/float64(size), l.now.Sub(x.granted))
 	}
-}
-
-// stuckAfter is how long a batch may run without progress: a multiple of its slow duration, and at
-// least Stuck. Parts of a stuck batch get less time, except in the last attempt at a single record.
-// It is 0 while the duration is unknown. It is also 0 for partitions, because one frequent key can
-// make a batch take any time.
-func (l *Ledger) stuckAfter(t *task) time.Duration {
-	usual := t.slowDuration()
-	switch last := t.spent+1 >= t.work.job.attempts(); {
-	case t.kind != plan.KindProcess, t.work.partitioned(), usual == 0 && !t.blocksOthers():
-		return 0
-	case t.timedOut && !(t.indivisible && last):
-		return max(stuckTimes*usual, l.cfg.StuckPart)
-	}
-	return max(stuckTimes*usual, l.cfg.Stuck)
-}
-
-// blocksOthers reports whether a batch needs a limit even if its duration is unknown: it has a whole
-// worker, or parked batches wait for it and it can't be halved.
-func (t *task) blocksOthers() bool {
-	if t.slots == allSlots {
-		return true
-	}
-	waits := func(x cut.Span[*task]) bool { return x.Value.waitsForOthers() }
-	return t.indivisible && t.work.parked && slices.ContainsFunc(t.work.tasks.List, waits)
-}
-
-// stuckTimes is the multiple of its slow duration after which a batch is stuck.
-const stuckTimes = 10
-
-// slowDuration is how long a slow batch of this size takes. It is 0 until a batch is done, because
-// reading speed says nothing about computing time. If parked batches wait for this one, the guessed
-// pace is used anyway.
-func (t *task) slowDuration() time.Duration {
-	if len(t.work.pace.worker) == 0 && t.work.durable.Batches == 0 && !t.work.parked {
-		return 0
-	}
-	return time.Duration(min(t.work.pace.slowest(float64(t.to-t.from)), 3600) * 1e9)
 }

@@ -18,6 +18,12 @@ const maxOutputBytes = 1 << 40
 // scans reports whether the stage's batches read fragments.
 func (k *work) scans() bool { return k.kind == plan.KindProcess && plan.Scans(k.plan) }
 
+// overRecords reports whether the stage's positions are the records of earlier stages.
+func (k *work) overRecords() bool { return k.kind == plan.KindProcess && plan.OverRecords(k.plan) }
+
+// hasRecords reports whether the stage's positions locate records.
+func (k *work) hasRecords() bool { return k.scans() || k.overRecords() }
+
 // partitioned reports whether the stage's batches are ranges of partitions.
 func (k *work) partitioned() bool { return k.kind == plan.KindProcess && plan.Partitioned(k.plan) }
 
@@ -62,7 +68,7 @@ const sharedInlineDivisor = 32
 // packInputs packs a stage's inline inputs if they are too large for a lease.
 func (l *Ledger) packInputs(k *work) {
 	inline, limit := 0, l.cfg.MaxInline
-	if k.scans() || k.partitioned() {
+	if k.hasRecords() || k.partitioned() {
 		limit /= sharedInlineDivisor
 	}
 	for _, r := range k.reads {
@@ -78,6 +84,35 @@ func (l *Ledger) packInputs(k *work) {
 			l.packOne(k, stage, x, 1)
 		}
 	}
+}
+
+// numberInputs lays out a stage over records. Without any record, its one position gets an empty output,
+// which has the columns.
+func (k *work) numberInputs() {
+	k.layout = cut.OfRecords(k.plan.Cut, k.durable.Width, k.input.Divided)
+	var last *state.Span
+	for _, last = range k.job.outputs(k.plan.Reads[0]) {
+		if at, n := k.numbered.Size, state.RecordsOf(last.Value); n > 0 {
+			k.numbered.Put(at, at+n, last)
+		}
+	}
+	if k.numbered.Size == 0 && last != nil {
+		k.numbered.Put(0, 1, last)
+	}
+}
+
+// numberedInputs returns the outputs that have the records of a batch, and the position of their first.
+func (t *task) numberedInputs() (list []*pb.Output, from int64) {
+	all := &t.work.numbered
+	for _, x := range all.List[all.After(t.from):] {
+		if x.From >= t.to {
+			break
+		}
+		if list = append(list, x.Value.Value); len(list) == 1 {
+			from = int64(x.From)
+		}
+	}
+	return list, from
 }
 
 // inputs returns the outputs that a batch gets of a read.

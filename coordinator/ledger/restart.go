@@ -7,7 +7,7 @@ import (
 )
 
 // mayRestart reports whether an attempt at the task can make its job start again.
-func (t *task) mayRestart() bool { return t.ofSource() && t.work.job.MayRestart() }
+func (t *task) mayRestart() bool { return t.ofRecords() && t.work.job.MayRestart() }
 
 // asksForWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
 func asksForWiderTypes(o *pb.Outcome) bool {

@@ -23,7 +23,7 @@ func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
 			Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries,
 			Age: max(at, l.now).Sub(x.granted), Usual: t.estimate(x.worker), Left: l.timeLeft(x), Waits: x.waits(), Read: x.read,
 		}
-		if t.ofSource() {
+		if t.kind == plan.KindProcess && t.work.scans() {
 			list[i].Ends = t.work.layout.Ends(t.from, t.to)
 		}
 	}

@@ -35,7 +35,7 @@ type history struct {
 	crashes      uint32 // how often its worker crashed
 	lastErr      attemptError
 	firstFailure plan.Time // of the task or of its original batch; 0 before
-	timedOut     bool      // an attempt ran too long
+	lastCall     bool      // the task is one record whose calls have used up their retries
 	ran          bool      // the task may start only once, and has started
 }
 
@@ -104,9 +104,7 @@ func (t *task) enter(next taskPhase) {
 	case taskReady:
 		k.ready = slices.Insert(k.ready, k.readyIndex(t), t)
 	case taskSuspect:
-		k.suspects, k.parked = true, true
-	case taskParked:
-		k.parked = true
+		k.suspects = true
 	case taskDropped:
 		i := k.tasks.After(t.from)
 		k.tasks.Remove(i, i+1)

@@ -10,17 +10,13 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// hasTimeout reports whether the user has set a time limit for batches. It replaces the ledger's
-// own guess of when a batch is stuck.
-func (j *job) hasTimeout() bool { return j.Settings.Limits.GetBatchTimeout().AsDuration() > 0 }
-
 // timeout is the time limit of an attempt at a batch; 0 for none. Streams, which wait for their
 // input, and commits have no limit from the operator.
 func (l *Ledger) timeout(t *task) time.Duration {
 	s := t.work.job.Settings
 	limit := s.Limits.GetBatchTimeout().AsDuration()
-	if limit == 0 && t.timedOut {
-		limit = l.stuckAfter(t)
+	if t.work.calls().GetTimed() { // the limit is for each call
+		limit = 0
 	}
 	if s.Stream || t.work.isSerial() || t.work.commits() {
 		return limit

@@ -51,7 +51,7 @@ func (l *Ledger) wants(j *job, at plan.Time) float64 {
 		least = minRequestedFinish
 	}
 	slots := j.work.wants(l.finishBy(j).Sub(at), least)
-	if most := j.Settings.Limits.GetConcurrency(); most > 0 {
+	if most := j.work.mostSlots(); most > 0 {
 		slots = min(slots, float64(most))
 	}
 	return slots
@@ -62,7 +62,7 @@ func (k *work) secondsLeft() float64 {
 	done, total := k.job.Progress()
 	var spent time.Duration
 	for n, g := range k.job.Stages {
-		if s := k.job.StagePlan(n); plan.Scans(s) || plan.Partitioned(s) {
+		if s := k.job.StagePlan(n); plan.HasRecords(s) || plan.Partitioned(s) {
 			spent += g.Elapsed
 		}
 	}

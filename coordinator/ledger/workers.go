@@ -106,7 +106,11 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	if h.Slots > 1 && !l.spreads(t) && !t.isolated { // the log doesn't say which batches need all of the memory
 		t.slots = allSlots
 	}
-	x := l.assign(t, w, fence, int(min(max(h.Slots, 1), uint32(w.Slots))))
+	slots := int(min(max(h.Slots, 1), uint32(w.Slots)))
+	if h.Guest && k.shared() {
+		slots = 0
+	}
+	x := l.assign(t, w, fence, slots)
 	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
 	return true
 }

@@ -109,6 +109,9 @@ func checkOutcome(o *pb.Outcome) {
 	if o.Output, err = checkedOutput(o.Output, o.Range, o.Fence); err == nil && o.Letters != nil {
 		o.Letters, err = checkedOutput(o.Letters, output.Letters(o.Range), o.Fence)
 	}
+	if err == nil && o.Stop != nil {
+		err = checkStop(o)
+	}
 	if err != nil {
 		fail(o, plan.ClassRetryable, err)
 	} else if o.Plan != nil {
@@ -117,6 +120,20 @@ func checkOutcome(o *pb.Outcome) {
 			fail(o, plan.ClassFatal, err)
 		}
 	}
+}
+
+// checkStop rejects a stop that lies outside its batch, or that brings the job no further.
+func checkStop(o *pb.Outcome) error {
+	s, from, to := o.Stop, o.Range.GetFrom(), o.Range.GetTo()
+	s.Failure = api.ClipFailure(s.Failure)
+	valid := from < s.At && s.At < to
+	if s.Failure != nil {
+		valid = from <= s.At && s.At < s.FailedTo && s.FailedTo <= to
+	}
+	if !valid || o.Kind != plan.KindProcess {
+		return fmt.Errorf("a batch from %d to %d can't stop at %d", from, to, s.At)
+	}
+	return nil
 }
 
 // fail turns an outcome into a failure that the coordinator found.
@@ -203,6 +220,6 @@ func clipCounters(c *pb.Counters) {
 	}
 	*c = pb.Counters{
 		RecordsIn: max(c.RecordsIn, 0), BytesIn: max(c.BytesIn, 0), RecordsOut: max(c.RecordsOut, 0), BytesOut: max(c.BytesOut, 0),
-		RecordsSkipped: max(c.RecordsSkipped, 0), Custom: custom,
+		RecordsSkipped: max(c.RecordsSkipped, 0), RecordsRepeated: max(c.RecordsRepeated, 0), Custom: custom,
 	}
 }

@@ -100,7 +100,7 @@ func batchesLine(stage *pb.StagePlan) string {
 		return "plans the later stages when its inputs are done"
 	case isOneBatch(stage):
 		return "in one batch"
-	case scans(stage) || stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_BATCHES:
+	case scans(stage) || stage.GetInput() == pb.StageInput_STAGE_INPUT_RECORDS || stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_BATCHES:
 		return cutLine(stage.GetCut())
 	}
 	return "in batches by size, of " + Count(int64(stage.GetPartitions()), "partition", "partitions")

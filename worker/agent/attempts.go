@@ -17,6 +17,10 @@ func (a *Agent) start(lease session.Lease) {
 	r.ctx, r.cancel = context.WithCancelCause(a.ctx)
 	r.after = a.before(r.lease.GetRange().GetJob())
 	a.running[lease.Fence] = r
+	if lease.Guest {
+		a.workers.Go(func() { a.attempt(r) })
+		return
+	}
 	a.workers.Add(1)
 	a.slots <- r
 }
@@ -47,10 +51,14 @@ func (a *Agent) attempt(r *running) {
 	defer stop()
 	ctx, traced := a.trace(ctx, r)
 	returned := a.restartIfStuck(ctx, r)
-	a.busy.Add(1)
+	if !r.lease.GetGuest() {
+		a.busy.Add(1)
+	}
 	outcome := a.runner.Run(a.limitPlanning(ctx, r), r.lease, r.job, &r.live)
 	returned()
-	a.busy.Add(-1)
+	if !r.lease.GetGuest() {
+		a.busy.Add(-1)
+	}
 	traced(outcome)
 	a.noteFailure(outcome)
 	ended := session.Finished{Fence: fence(r.lease.GetFence()), Result: outcome, Bytes: int64(proto.Size(outcome))}

@@ -32,7 +32,7 @@ func (a *Agent) decode(r *pb.SessionResponse) session.Response {
 
 func (a *Agent) decodeLease(lease *pb.Lease) session.Lease {
 	return session.Lease{
-		Fence: fence(lease.GetFence()), Slots: int(lease.GetSlots()),
+		Fence: fence(lease.GetFence()), Slots: int(lease.GetSlots()), Guest: lease.GetGuest(),
 		Work: &running{lease: lease, job: a.known[lease.GetRange().GetJob()].complete(lease)},
 	}
 }
@@ -88,7 +88,7 @@ func (a *Agent) encodeAttach(attach *session.Attach) *pb.Attach {
 			lease := held.Lease.Work.(*running).lease
 			return &pb.HeldLease{
 				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(),
-				Slots: uint32(held.Lease.Slots), Started: held.Started,
+				Slots: uint32(held.Lease.Slots), Started: held.Started, Guest: held.Lease.Guest,
 			}
 		}),
 	}

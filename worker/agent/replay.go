@@ -57,6 +57,9 @@ func (a *Agent) replay(ctx context.Context, batch *pb.GetBatchResponse, letter *
 	if job.GetStage().GetOutput() == pb.OutputKind_OUTPUT_KIND_FILES {
 		job.Stage.Output = pb.OutputKind_OUTPUT_KIND_BYTES
 	}
+	if calls := job.GetStage().GetCalls(); calls != nil { // the first failed call is the answer
+		calls.MayStop, calls.Retries = false, 0
+	}
 	limited, stop := withTimeout(ctx, lease)
 	defer stop()
 	outcome := a.runner.Run(limited, lease, job, &attempt.Live{})
@@ -147,6 +150,7 @@ func (a *Agent) substitute(ctx context.Context, job *pb.JobContext, lease *pb.Le
 		Table: table != nil, TableName: table.GetName(),
 	})
 	f.SizeBytes, f.Extent, f.Records, f.Compression, f.Whole = size, size, -1, pb.Compression_COMPRESSION_NONE, false
+	f.Numbered = false
 	lease.Splits = []*pb.Split{{To: size, Source: f}}
 	if csv := plan.GetCsv(); csv != nil {
 		csv.Skip = nil

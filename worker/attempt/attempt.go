@@ -141,10 +141,15 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 		exchange.Drop(ctx, r.Store, outcome.GetOutput())
 		exchange.Drop(ctx, r.Store, outcome.GetLetters())
 		outcome.Output, outcome.Letters, outcome.Counters, outcome.Plan, outcome.Cuts, outcome.Last = nil, nil, nil, nil, nil, false
+		outcome.Stop = nil
 		class, failure := r.classify(ctx, r.checkTemp(ctx, err, generation), lease, job)
 		files.Name(failure)
 		outcome.Class, outcome.Failure = class, api.ClipFailure(withInput(failure, err, lease))
 		return outcome
+	}
+	if stop := outcome.GetStop(); stop.GetFailure() != nil {
+		files.Name(stop.Failure)
+		stop.Failure = api.ClipFailure(stop.Failure)
 	}
 	outcome.Counters = live.counters(outcome.GetCounters())
 	if bad := live.skipped(); bad != nil {
@@ -268,8 +273,13 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 		from = r.reader(job, files)
 	}
 	links, last := b.tap.insert(stage.links)
-	err = run(ctx, b.describe(files, reads), links, input(from, lease, job, reads), last)
-	if err = cmp.Or(b.wider.failure(), err); err != nil {
+	a, in := b.describe(files, reads), input(from, lease, job, reads)
+	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
+		err = (&calling{batch: b, source: from}).run(ctx, &stage.futile, links, in, last)
+	} else {
+		err = run(ctx, a, links, in, last)
+	}
+	if err = cmp.Or(b.wider.failure(), err); err != nil || b.stoppedAtStart() {
 		out.Abandon()
 		b.letters.abandon()
 		return err
@@ -289,10 +299,13 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 		return err
 	}
 	records := b.tap.total()
+	if records > 0 && links[len(links)-1].Headed {
+		records--
+	}
 	if outcome.Output != nil {
 		outcome.Output.Records = records
 	}
-	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes()}
+	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.repeated}
 	if job.GetStage().GetCut().GetSerial() {
 		outcome.Counters = &pb.Counters{RecordsOut: live.sinkRecords.Load(), BytesOut: live.sinkBytes.Load()}
 	}

@@ -20,7 +20,7 @@ func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
 		bad = named[0]
 	}
-	reader := r.records(job, files)
+	reader := r.records(lease, job, files)
 	cuts, err := reader.Halve(ctx, lease.GetSplits(), bad)
 	if err != nil {
 		return err
@@ -47,8 +47,35 @@ func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 // filePerInput reports whether each input file has its own output file, and so can't be split.
 func filePerInput(job *pb.JobContext) bool { return job.GetSpec().GetSink().GetFiles().GetName() != "" }
 
-// records returns a reader for the units of a batch that can be set aside.
-func (r *Runner) records(job *pb.JobContext, files *uploads.Files) *source.Reader {
+// recordFinder finds the units of a batch that can be set aside: see source.Reader.
+type recordFinder interface {
+	Halve(ctx context.Context, splits []*pb.Split, bad *pb.BadRecord) (cuts []int64, err error)
+	Each(ctx context.Context, splits []*pb.Split, most int, f func(source.Record) error) error
+}
+
+// storedRecords is the recordFinder of a batch of earlier stages' records.
+type storedRecords struct{ processor.Read }
+
+// Halve returns the middle of the batch.
+func (s storedRecords) Halve(context.Context, []*pb.Split, *pb.BadRecord) ([]int64, error) {
+	if s.Records < 2 {
+		return nil, nil
+	}
+	return []int64{s.Records / 2}, nil
+}
+
+// Each calls f for each record, which lies in no file.
+func (s storedRecords) Each(ctx context.Context, _ []*pb.Split, most int, f func(source.Record) error) error {
+	return source.EachRow(ctx, s.Parts[0], most, func(record source.Record) error {
+		record.Offset = -1
+		return f(record)
+	})
+}
+
+func (r *Runner) records(lease *pb.Lease, job *pb.JobContext, files *uploads.Files) recordFinder {
+	if overRecords(job) {
+		return storedRecords{r.ownRecords(lease)}
+	}
 	if filePerInput(job) {
 		return r.reader(job, files).OfFiles()
 	}
@@ -64,7 +91,7 @@ func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	}
 	letters := &letters{ctx: ctx, store: r.Store, lease: lease}
 	defer letters.abandon()
-	err := r.records(job, files).Each(ctx, lease.GetSplits(), maxLetter, func(record source.Record) error {
+	err := r.records(lease, job, files).Each(ctx, lease.GetSplits(), maxLetter, func(record source.Record) error {
 		live.read(1, record.Size)
 		if err := live.skip(badRecord(record, failure), lease.GetMaySkip(), false); err != nil {
 			return err

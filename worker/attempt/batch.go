@@ -23,10 +23,11 @@ type batch struct {
 	live    *Live
 	outcome *pb.Outcome
 
-	attempt processor.Attempt
-	tap     tap
-	letters letters
-	wider   restart
+	attempt  processor.Attempt
+	tap      tap
+	letters  letters
+	wider    restart
+	repeated int64 // records with more than one call
 
 	tempOnce sync.Once
 	tempPath string // empty until a step asks for the folder

@@ -17,6 +17,8 @@ type Live struct {
 	records, bytes         atomic.Int64
 	sinkRecords, sinkBytes atomic.Int64 // results that a stream delivered to its sink
 
+	calls atomic.Pointer[processor.Calls] // nil unless the stage makes calls
+
 	mu     sync.Mutex
 	status string
 	custom map[string]int64
@@ -28,7 +30,8 @@ type Live struct {
 func (l *Live) Progress(fence *pb.Fence) *pb.Progress {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return &pb.Progress{Fence: fence, Records: l.records.Load(), Bytes: l.bytes.Load(), Status: l.status}
+	slow := api.Clip(l.calls.Load().Report().SlowRecord, api.MaxProgressBytes)
+	return &pb.Progress{Fence: fence, Records: l.records.Load(), Bytes: l.bytes.Load(), Status: l.status, SlowRecord: slow}
 }
 
 func (l *Live) read(records, bytes int64) {

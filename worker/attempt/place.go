@@ -52,10 +52,10 @@ func inputOf(splits []*pb.Split) string {
 // splitName returns a split's file, with its range unless it is the whole file.
 func splitName(s *pb.Split) string {
 	source, unit := s.GetSource(), "bytes"
-	switch source.GetUnit() {
-	case pb.Unit_UNIT_ROWS:
+	switch {
+	case source.GetUnit() == pb.Unit_UNIT_ROWS:
 		unit = "rows"
-	case pb.Unit_UNIT_RECORDS:
+	case source.GetUnit() == pb.Unit_UNIT_RECORDS || source.GetNumbered():
 		unit = "records"
 	}
 	span := fmt.Sprintf("%s %d to %d", unit, s.GetFrom(), s.GetTo())

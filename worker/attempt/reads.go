@@ -29,12 +29,27 @@ func (r *Runner) reads(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 			}
 			outputs, tables = tables[0].GetOutputs(), tables[1:]
 		}
+		if read.GetTable() == "" && overRecords(job) {
+			opened[i] = r.ownRecords(lease)
+			continue
+		}
 		var err error
 		if opened[i], err = from.Open(ctx, r.Store, read, outputs, share); err != nil {
 			return nil, err
 		}
 	}
 	return opened, nil
+}
+
+// overRecords reports whether the positions of a job's stage are the records of earlier stages.
+func overRecords(job *pb.JobContext) bool {
+	return job.GetStage().GetInput() == pb.StageInput_STAGE_INPUT_RECORDS
+}
+
+// ownRecords returns the records of a lease in a stage over records.
+func (r *Runner) ownRecords(lease *pb.Lease) processor.Read {
+	first := lease.GetInputsFrom()
+	return exchange.Slice(r.Store, lease.GetInputs(), lease.GetRange().GetFrom()-first, lease.GetRange().GetTo()-first)
 }
 
 // onlyBatch reports whether a lease is certain to be its stage's only batch.

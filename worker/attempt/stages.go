@@ -4,6 +4,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/exchange"
@@ -30,8 +31,9 @@ type stage struct {
 	links   []chain.Link
 	source  *source.Reader // for a job without uploads
 	outputs exchange.Reader
-	number  uint32 // in the plan
-	users   int    // running attempts
+	futile  atomic.Int64 // see CallRules
+	number  uint32       // in the plan
+	users   int          // running attempts
 }
 
 // stage finds or makes the steps that a lease runs. The caller releases the result. A stage of a graph closes

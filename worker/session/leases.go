@@ -11,6 +11,7 @@ type leases struct {
 	held     map[Fence]*entry
 	waiting  []*entry // in grant order
 	running  int
+	guests   int   // among the running ones
 	taken    int   // slots in use
 	finished int   // unacknowledged outcomes
 	kept     int64 // their size in bytes
@@ -50,17 +51,33 @@ func (l *leases) full() bool { return l.kept >= maxKept }
 
 // granted queues a new lease. During a drain, it returns the lease at once.
 func (m *Machine) granted(lease Lease) {
-	m.credit.unspent--
+	if !lease.Guest {
+		m.credit.unspent--
+	}
 	if m.leases.held[lease.Fence] != nil {
 		return // a duplicate grant
 	}
-	lease.Slots = min(max(lease.Slots, 1), m.config.Slots)
+	if lease.Slots = min(max(lease.Slots, 1), m.config.Slots); lease.Guest {
+		lease.Slots = 0
+	}
 	e := &entry{lease: lease}
 	m.leases.held[lease.Fence] = e
-	m.leases.waiting = append(m.leases.waiting, e)
-	if m.drain.on {
+	switch {
+	case m.drain.on:
 		m.giveBack(e)
+	case lease.Guest:
+		m.leases.guests++
+		m.start(e)
+	default:
+		m.leases.waiting = append(m.leases.waiting, e)
 	}
+}
+
+func (m *Machine) start(e *entry) {
+	e.phase, e.began = running, m.now
+	m.leases.running++
+	m.leases.taken += e.lease.Slots
+	m.do(Start{e.lease})
 }
 
 // startWaiting fills free slots in grant order. A lease that needs more slots than are free blocks
@@ -71,10 +88,7 @@ func (m *Machine) startWaiting() {
 		e := l.waiting[0]
 		l.waiting[0] = nil
 		l.waiting = l.waiting[1:]
-		e.phase, e.began = running, m.now
-		l.running++
-		l.taken += e.lease.Slots
-		m.do(Start{e.lease})
+		m.start(e)
 	}
 	m.credit.starved = m.credit.starved || l.taken < m.config.Slots
 }
@@ -87,7 +101,11 @@ func (m *Machine) finished(f Finished) {
 	}
 	m.leases.running--
 	m.leases.taken -= e.lease.Slots
-	m.credit.ended(m.now.Sub(e.began))
+	if e.lease.Guest {
+		m.leases.guests--
+	} else {
+		m.credit.ended(m.now.Sub(e.began))
+	}
 	m.report(e, f.Result, f.Bytes)
 }
 

@@ -42,6 +42,8 @@ type Lease struct {
 	Fence Fence
 	// Slots is the number of slots that the lease uses, from 1 to Config.Slots.
 	Slots int
+	// Guest means that the lease uses no slot and no credit, and starts at once. Slots is then 0.
+	Guest bool
 	// Work describes the batch. Only the shell reads it.
 	Work any
 }

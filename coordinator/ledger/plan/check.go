@@ -98,7 +98,11 @@ func checkStage(p *pb.Plan, n int, s *pb.StagePlan) error {
 		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", end-first, first, Count(p))
 	case Partitioned(s) && (s.Partitions < 1 || s.Partitions > api.MaxPartitions):
 		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, api.MaxPartitions)
-	case s.PrefixLimit != nil && (!Scans(s) || *s.PrefixLimit < 0):
+	case OverRecords(s) && (len(s.Reads) == 0 || s.Reads[0].Table != "" || s.Reads[0].Mode != pb.ReadMode_READ_MODE_FORWARD):
+		return errors.New("reads records: its first read must forward them")
+	case !within(s.Calls.GetPositions(), 0, maxPositions) || s.Calls.GetRetries() > api.MaxRetries:
+		return errors.New("makes calls of an impossible size, or repeats them too often")
+	case s.PrefixLimit != nil && (!HasRecords(s) || *s.PrefixLimit < 0):
 		return errors.New("ends after a number of records: it must read fragments, and the number can't be negative")
 	case s.Replans && (s.Input != pb.StageInput_STAGE_INPUT_COLLECT || s.Commits):
 		return errors.New("replans: it must be one batch that collects outputs")

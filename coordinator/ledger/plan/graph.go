@@ -14,6 +14,12 @@ func Divided(r *pb.Read) bool { return r.Mode > pb.ReadMode_READ_MODE_ALL }
 // Scans reports whether a stage reads fragments. It is false for nil, the planning stage.
 func Scans(s *pb.StagePlan) bool { return s != nil && s.Input <= pb.StageInput_STAGE_INPUT_SOURCE }
 
+// OverRecords reports whether a stage's positions are the records of earlier stages. It is false for nil.
+func OverRecords(s *pb.StagePlan) bool { return s.GetInput() == pb.StageInput_STAGE_INPUT_RECORDS }
+
+// HasRecords reports whether a stage's positions locate records, so that one can be set aside.
+func HasRecords(s *pb.StagePlan) bool { return Scans(s) || OverRecords(s) }
+
 // Partitioned reports whether a stage's positions are partitions. It is false for nil.
 func Partitioned(s *pb.StagePlan) bool { return s.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS }
 

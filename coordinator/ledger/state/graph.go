@@ -32,6 +32,8 @@ func (j *Job) addStages() {
 			}
 			first, end := plan.ScanOf(s, len(sums)-1)
 			g = newScan(sums[first], sums[end])
+		case plan.OverRecords(s): // countRecords sets its width
+			g.Weight = min(callsWeight*j.exchangeWeight(n), maxWeight)
 		case plan.Partitioned(s):
 			width := plan.Position(s.Partitions)
 			g = &Stage{Width: width, HandedOut: width, Weight: j.exchangeWeight(n)}
@@ -45,6 +47,27 @@ func (j *Job) addStages() {
 		g.Apart = j.Settings.Once
 	}
 }
+
+// callsWeight guesses how much more work a stage of calls is than an exchange of the same records.
+const callsWeight = 40
+
+// countRecords gives the current stage its width, if it is a new stage over records.
+func (j *Job) countRecords() {
+	n, g := j.Current()
+	if g == nil || g.Batches > 0 || !plan.OverRecords(j.StagePlan(n)) {
+		return
+	}
+	var records plan.Position
+	for _, from := range j.StagePlan(n).Reads[0].Stages {
+		for _, x := range j.Stages[from].Done.List {
+			records += RecordsOf(x.Value)
+		}
+	}
+	g.Width, g.HandedOut = max(records, 1), max(records, 1)
+}
+
+// RecordsOf returns the records of an output. It caps the worker's number, so that sums can't overflow.
+func RecordsOf(o *pb.Output) plan.Position { return plan.Position(min(max(o.GetRecords(), 0), 1<<38)) }
 
 // fragmentSum is the size of the fragments before one.
 type fragmentSum struct{ positions, bytes int64 }
@@ -95,10 +118,14 @@ func (j *Job) Scans() iter.Seq2[int, *Stage] {
 	}
 }
 
-// Combines reports whether the job has more than one stage before its commit. A row of its result
-// can then depend on several batches.
+// Combines reports whether a retry of the job's dead letters runs more than one stage before its commit.
+// A row of its result can then depend on several batches.
 func (j *Job) Combines() bool {
-	return slices.ContainsFunc(j.Plan.Stages[1:], func(s *pb.StagePlan) bool { return !s.Commits })
+	stages := j.Stages
+	if j.Before != nil {
+		stages = j.Before.Stages
+	}
+	return slices.ContainsFunc(j.Plan.Stages[j.retryFrom(stages):], func(s *pb.StagePlan) bool { return !s.Commits })
 }
 
 // Progress returns how much of a planned job is done. The unit is the first stage's positions, or
@@ -172,8 +199,11 @@ func (j *Job) Released() []Release { return j.released }
 // release drops the outputs of the stages before current that no remaining stage reads. It keeps the
 // last stage, and the scans that a retry of dead letters may reuse.
 func (j *Job) release(current int) {
-	read := make([]bool, len(j.Stages))
-	for n := current; n < len(j.Stages); n++ {
+	read, again := make([]bool, len(j.Stages)), current
+	if from := j.retryFrom(j.Stages); from > 1 && j.Retriable() {
+		again, read[from] = min(from, current), true
+	}
+	for n := again; n < len(j.Stages); n++ {
 		for _, r := range plan.Reads(j.Plan, n) {
 			for _, from := range r.Stages {
 				read[from] = true
@@ -193,7 +223,7 @@ func (j *Job) release(current int) {
 
 // maySetAside reports whether a scan that is still to run can make the job Retriable.
 func (j *Job) maySetAside() bool {
-	scansLater := func(_ int, s *pb.StagePlan) bool { return plan.Scans(s) || s.Replans }
+	scansLater := func(_ int, s *pb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
 	return !j.MaxBad().None() && !j.Settings.Once && j.anyUnfinished(scansLater)
 }
 

@@ -56,8 +56,8 @@ func (j *Job) hasKind(stage int, kind plan.Kind) bool {
 		return false
 	case stage == 0 || kind == plan.KindPlan:
 		return stage == 0 && kind == plan.KindPlan
-	case kind >= plan.KindHalve: // only fragments have records to search
-		return plan.Scans(j.StagePlan(stage))
+	case kind >= plan.KindHalve:
+		return plan.HasRecords(j.StagePlan(stage))
 	}
 	return true
 }
@@ -190,6 +190,7 @@ func (g *Stage) add(out *pb.Output) (from plan.Position) {
 
 // advance follows the end of a stage. It drops unneeded outputs, and updates the job's phase.
 func (j *Job) advance(at plan.Time) {
+	j.countRecords()
 	current, g := j.Current()
 	j.release(current)
 	switch {

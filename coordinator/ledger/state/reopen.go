@@ -68,10 +68,27 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	if j.Retriable() {
 		j.undoSetAside(f.Spec)
 	}
-	for _, g := range j.Scans() {
-		g.EarlierBatches = g.Batches
+	for n, g := range j.Stages {
+		if plan.HasRecords(j.StagePlan(n)) {
+			g.EarlierBatches = g.Batches
+		}
 	}
 	return nil
+}
+
+// retryFrom returns the first stage that a retry of dead letters runs. That is stage 1, unless the first
+// records that were set aside are those of a stage over records: its other calls must not be repeated.
+func (j *Job) retryFrom(stages []*Stage) int {
+	for n := 1; n < len(stages) && !j.StagePlan(n).Replans; n++ {
+		if stages[n].Aside.Size == 0 {
+			continue
+		}
+		if plan.OverRecords(j.StagePlan(n)) {
+			return n
+		}
+		break
+	}
+	return 1
 }
 
 // undoSetAside marks the set-aside ranges of each scan as not done. Stages that depend on other
@@ -81,11 +98,15 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 // otherwise only the results of the retried records.
 func (j *Job) undoSetAside(spec []byte) {
 	old, whole, gone := slices.Clone(j.Stages), j.Combines(), slices.Clone(j.Broken.List)
+	from := j.retryFrom(old)
 	j.setPlan(plan.AsPlanned(j.Plan))
 	j.Stages = []*Stage{old[0]}
 	j.addStages()
 	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Replans; n++ {
-		if s := j.StagePlan(n); reusable(s) && !old[n].Dropped {
+		switch s := j.StagePlan(n); {
+		case n < from:
+			j.Stages[n], old[n] = old[n].undo(false), &Stage{}
+		case (reusable(s) || n == from) && !old[n].Dropped:
 			j.Stages[n] = old[n].undo(len(spec) > 0 && (!whole || s.Output == pb.OutputKind_OUTPUT_KIND_FILES))
 			old[n] = &Stage{}
 		}

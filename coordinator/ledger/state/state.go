@@ -324,8 +324,10 @@ func (j *Job) Keeps() (result, letters bool) {
 }
 
 // keepsScans reports whether a done job keeps the outputs of its scans, which a retry of its dead
-// letters combines with the new ones.
-func (j *Job) keepsScans() bool { return j.Phase == PhaseDone && j.Retriable() && j.Combines() }
+// letters reads, or combines with the new ones.
+func (j *Job) keepsScans() bool {
+	return j.Phase == PhaseDone && j.Retriable() && (j.Combines() || j.retryFrom(j.Stages) > 1)
+}
 
 // keepsOutputs reports whether the store must still have a stage's outputs.
 func (j *Job) keepsOutputs(stage int) bool {
@@ -337,7 +339,7 @@ func (j *Job) keepsOutputs(stage int) bool {
 	case j.Phase == PhaseDone && stage == j.ResultStage():
 		return true
 	}
-	return j.keepsScans() && reusable(j.StagePlan(stage))
+	return j.keepsScans() && (reusable(j.StagePlan(stage)) || stage < j.retryFrom(j.Stages))
 }
 
 // NeedsUploads reports whether the job's uploads are complete, and a batch may still read them.

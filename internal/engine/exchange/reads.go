@@ -62,6 +62,34 @@ func Whole(from store.Store, outputs []*pb.Output) processor.Read {
 	return read
 }
 
+// Slice returns a read of the records [first, end) of some Arrow outputs, as one part.
+func Slice(from store.Store, outputs []*pb.Output, first, end int64) processor.Read {
+	bytes, records := totals(outputs)
+	part := processor.Part{Rows: end - first, Bytes: bytes / max(records, 1) * (end - first)}
+	part.Records = func(ctx context.Context) processor.Records {
+		return func(yield func(arrow.RecordBatch, error) bool) {
+			at := int64(0)
+			for _, whole := range Parts(from, outputs) {
+				for batch, err := range whole.Records(ctx) {
+					if err != nil {
+						yield(nil, err)
+						return
+					}
+					begin, stop := max(first-at, 0), min(end-at, batch.NumRows())
+					wanted := begin < stop || records == 0 // an empty batch has the columns
+					if at += batch.NumRows(); wanted && !yield(batch.NewSlice(begin, stop), nil) || at >= end {
+						return
+					}
+				}
+			}
+			if records > 0 {
+				yield(nil, processor.Fatal("the outputs of an earlier stage have %d records instead of %d", at, records))
+			}
+		}
+	}
+	return processor.Read{Bytes: part.Bytes, Records: part.Rows, Parts: []processor.Part{part}}
+}
+
 func totals(outputs []*pb.Output) (bytes, records int64) {
 	for _, o := range outputs {
 		bytes, records = bytes+o.GetBytes(), records+o.GetRecords()

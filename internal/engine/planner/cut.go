@@ -38,7 +38,16 @@ func (b *builder) settleCut(stage *pb.StagePlan) {
 	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return !f.GetWhole() }):
 		reason = "files like these are read whole, so there may be fewer batches"
 	}
+	if calls := stage.GetCalls(); calls != nil && b.keepsBatchesWhole() {
+		calls.MayStop = false
+	}
 	stage.Reason = join(reason, stage.GetReason())
+}
+
+// keepsBatchesWhole reports whether a batch of the source that ended early would change the result.
+func (b *builder) keepsBatchesWhole() bool {
+	filePerInput := b.spec.GetSink().GetFiles().GetName() != ""
+	return b.bounds == boundsMatter || filePerInput && b.plan.GetFormat() != pb.Format_FORMAT_FILES
 }
 
 // smallSource is the largest source that is always one batch, in bytes or positions.

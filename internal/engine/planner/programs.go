@@ -46,6 +46,9 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 		program = command.Any // the program may be an upload, or run one
 	}
 	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
+	if calls := b.current.GetCalls(); calls != nil {
+		calls.Timed = false // this program has only the time limit of its batch
+	}
 	if !b.isOneBatch() && scansInput(b.current) { // other stages don't see how the source is cut
 		b.reveal(boundsMatter)
 	}
@@ -91,10 +94,11 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if err := python.Check(step); err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
-	if s.GetPythonOptions().GetBatches() {
-		b.gather()
-	}
 	if err := b.table(ctx, nil); err != nil {
+		return err
+	}
+	how := caller{records: s.GetPythonOptions().GetSize(), shared: api.SharesProcess(s.GetPython(), s.GetPythonOptions()), timed: true}
+	if err := b.prepareCalls(how); err != nil {
 		return err
 	}
 	columns, err := b.declared(ctx, s)
@@ -102,9 +106,9 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	out := flow{format: pb.Format_FORMAT_ARROW, columns: columns, python: !s.GetPythonOptions().GetBatches()}
-	b.open() // a stage that collects is one batch
 	step.Columns = columns
-	if !out.python && !b.isOneBatch() {
+	getsUsersBatches := !out.python && how.records == 0 && b.cut().GetRule() != pb.CutRule_CUT_RULE_LATE
+	if getsUsersBatches && !b.isOneBatch() {
 		b.reveal(boundsSeen)
 	}
 	if out.ununited() && b.nextReadsJSON() {
@@ -199,7 +203,9 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	if len(info.Columns) > 0 {
 		result = records(info.Columns)
 	}
-	b.open() // a stage that collects is one batch
+	if err := b.prepareCalls(caller{wholeBatch: info.Batches}); err != nil {
+		return err
+	}
 	if info.Batches && !b.isOneBatch() {
 		b.reveal(boundsSeen)
 	}

@@ -68,6 +68,9 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 	if d.PerMicroBatch {
 		b.gather()
 	}
+	if d.PrefixLimit == nil && !d.PerMicroBatch {
+		b.leaveSharedCalls()
+	}
 	tables := b.relations(d)
 	stages, reason, err := b.spread(ctx, d, tables)
 	switch {
@@ -89,6 +92,7 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 		}
 	}
 	if d.Kind == derive.One {
+		b.limitCalls(d)
 		b.collect("")
 		return b.answer(d.Whole, d.BatchColumns, d, cmp.Or(reason, d.Reason))
 	}
@@ -350,7 +354,7 @@ func (b *builder) addSplit(d *derive.Derivation) error {
 // mergeable gives the current stage the query that combines its partials, and the number of rows that are
 // enough. Both are optional.
 func (b *builder) mergeable(combine string, enough *int64) {
-	if b.current.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE { // a stage over partitions can't end early
+	if mayEndEarly(b.current) {
 		b.current.PrefixLimit = enough
 	}
 	if combine != "" {

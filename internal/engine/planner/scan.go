@@ -47,6 +47,9 @@ func scansInput(stage *pb.StagePlan) bool {
 // where its fragments are. The source's fragments can't change after it.
 func (b *builder) placeScans(ctx context.Context) error {
 	if i := slices.IndexFunc(b.stages, scansInput); i >= 0 {
+		if err := b.measureCalls(ctx); err != nil {
+			return err
+		}
 		if err := b.index(ctx, b.reader(), b.plan, b.stages[i].GetCut()); err != nil {
 			return err
 		}

@@ -18,6 +18,9 @@ func (b *builder) sink(ctx context.Context) error {
 			return err
 		}
 	}
+	if files != nil && files.GetName() == "" && !files.GetSingle() {
+		b.leaveSharedCalls()
+	}
 	want := b.resultFormat(files != nil)
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
 		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)

@@ -59,6 +59,8 @@ type builder struct {
 	spreadAnswer bool
 	// bounds says what the user's code learns about the cut of the source. It only rises.
 	bounds bounds
+	// numbered means that the positions of the source's text must be the numbers of its records.
+	numbered bool
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
 }

@@ -95,6 +95,8 @@ func verifyStage(stage *pb.StagePlan, spec *pb.JobSpec) error {
 	switch steps := stage.GetSteps(); {
 	case len(steps) == 0:
 		return Forged("a stage has no steps")
+	case int(stage.GetCalls().GetStep()) >= len(steps):
+		return Forged("a stage's calls have no step")
 	case stage.GetCommits() && (len(steps) > 1 || steps[0].GetCommit() == nil || stage.GetCombine() != nil):
 		return Forged("a commit stage has other steps")
 	case stage.GetCut().GetSerial() && spec.GetFollow() == nil:

@@ -36,15 +36,15 @@ type CallRules struct {
 	MayStop bool
 	// For is the time after which a batch that may stop starts no further call; 0 for no limit.
 	For time.Duration
-	// Futile counts the stage's records in a row that failed in all their calls. It may be nil.
+	// Futile counts the stage's records in a row whose calls all failed in an instant. It may be nil.
 	Futile *atomic.Int64
 }
 
 // callNotes is the part of Calls that all steps of a batch share.
 type callNotes struct {
-	mu           sync.Mutex
-	report       CallReport
-	failingSince time.Time // of the latest record that was retried
+	mu      sync.Mutex
+	report  CallReport
+	retryAt time.Time // the end of the latest pause
 }
 
 // CallReport says how the calls of a batch went so far.
@@ -59,9 +59,8 @@ type CallReport struct {
 	SlowRecord string
 	// Stop is the first record that is not finished; nil unless the batch ended early.
 	Stop *Mark
-	// Failure is set if that record has failed, and Failing is the time since it first did.
+	// Failure is set if that record has failed.
 	Failure *Failure
-	Failing time.Duration
 }
 
 // Mark locates a record of a step's input.
@@ -153,27 +152,30 @@ func (c *Calls) Slow(record string) { c.locked(func() { c.report.SlowRecord = re
 // The pause before a retry starts at firstPause, and grows fourfold up to longestPause.
 const firstPause, longestPause = 100 * time.Millisecond, 30 * time.Second
 
-// Pause returns how long to wait before a retry, counted from 1. Each record in a row that retries
-// didn't help halves the pauses, because thousands of bad records would otherwise take hours.
+// Pause returns how long to wait before a retry, counted from 1. Each record in a row whose calls all
+// failed in an instant halves the pauses, because thousands of bad records would otherwise take hours.
 func (c *Calls) Pause(retry int) time.Duration {
-	if retry == 1 {
-		c.locked(func() { c.failingSince = time.Now() })
-	}
 	pause := min(firstPause<<(2*min(retry-1, 10)), longestPause)
 	if futile := c.Rules().Futile; futile != nil {
 		pause >>= futile.Load()
 	}
-	return pause - rand.N(pause/2+1)
+	pause -= rand.N(pause/2 + 1)
+	c.locked(func() { c.retryAt = time.Now().Add(pause) })
+	return pause
 }
+
+// instant is the time within which a call fails without having asked a service.
+const instant = 10 * time.Millisecond
 
 // Retried counts records that had more than one call, and says whether the last one succeeded.
 func (c *Calls) Retried(records int64, succeeded bool) {
-	c.locked(func() { c.report.Repeated += records })
+	var lastCall time.Duration
+	c.locked(func() { c.report.Repeated, lastCall = c.report.Repeated+records, time.Since(c.retryAt) })
 	switch futile := c.Rules().Futile; {
 	case futile == nil:
 	case succeeded:
 		futile.Store(0)
-	default:
+	case lastCall < instant:
 		futile.Add(1)
 	}
 }
@@ -189,12 +191,8 @@ func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 	switch c := a.Calls; {
 	case c == nil:
 		return failure
-	case c.rules.MayStop: // the coordinator can tell a bad record from an outage
-		c.locked(func() {
-			if c.report.Stop, c.report.Failure = &at, failure; c.rules.Retries > 0 && !c.failingSince.IsZero() {
-				c.report.Failing = time.Since(c.failingSince)
-			}
-		})
+	case c.rules.MayStop: // the coordinator sets the record aside, so that it can be retried alone
+		c.locked(func() { c.report.Stop, c.report.Failure = &at, failure })
 		return ErrStopped
 	case a.MaySkip:
 		return a.Skip(bad)

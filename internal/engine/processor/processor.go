@@ -222,6 +222,8 @@ type Attempt struct {
 	// Skip reports a bad record. It returns nil if the job may skip the record. Otherwise it returns a FATAL
 	// *Failure that lists the bad records, and Run must return that.
 	Skip func(bad *BadRecord) error
+	// Unread replaces SkipUnread in a batch that may end before the record. It may be nil.
+	Unread func(bad *BadRecord) error
 
 	// Calls has the rules for a step that calls the user's code. It is nil in a stream.
 	Calls *Calls
@@ -232,6 +234,9 @@ type Attempt struct {
 // SkipUnread is Skip for a record of the input that the step leaves out of its own calls of Read. It
 // counts the record as read, because a percentage of bad records refers to all records.
 func (a *Attempt) SkipUnread(bad *BadRecord) error {
+	if a.Unread != nil {
+		return a.Unread(bad)
+	}
 	a.Read(1, 0)
 	return a.Skip(bad)
 }

@@ -34,7 +34,7 @@ func (r *Reader) Each(ctx context.Context, splits []*pb.Split, most int, f func(
 		case undivided:
 			err = r.eachFile(ctx, splits[i], most, f)
 		case part.Open == nil:
-			err = eachRow(ctx, part, most, f)
+			err = EachRow(ctx, part, most, f)
 		default:
 			err = r.eachText(ctx, splits[i], most, f)
 		}
@@ -45,8 +45,8 @@ func (r *Reader) Each(ctx context.Context, splits []*pb.Split, most int, f func(
 	return nil
 }
 
-// eachRow is Each for Parquet and Arrow.
-func eachRow(ctx context.Context, part processor.Part, most int, f func(Record) error) error {
+// EachRow is Each for Parquet and Arrow.
+func EachRow(ctx context.Context, part processor.Part, most int, f func(Record) error) error {
 	at := part.Offset
 	for batch, err := range part.Records(ctx) {
 		if err != nil {

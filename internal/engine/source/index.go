@@ -14,7 +14,7 @@ func (r *Reader) Index(ctx context.Context, fragments []*pb.Fragment, n int64) e
 	return r.options.each(ctx, len(fragments), func(i int) error {
 		switch f := fragments[i]; {
 		case f.GetWhole():
-		case f.GetUnit() != pb.Unit_UNIT_BYTES:
+		case f.GetUnit() != pb.Unit_UNIT_BYTES || f.GetNumbered():
 			every(f, n)
 		case isText(r.input.Format):
 			return r.indexText(ctx, f, n)

@@ -13,9 +13,10 @@ import (
 
 // numbered reports whether a file's positions are record numbers. That holds for files that can only
 // be read from their start: compressed files, other encodings than UTF-8, and Arrow streams. Such a
-// file has as many positions as bytes, and the last one stands for all further records.
+// file has as many positions as bytes unless Number has counted them, and the last one stands for all
+// further records.
 func (r *Reader) numbered(f *pb.Fragment) bool {
-	return f.GetUnit() <= pb.Unit_UNIT_BYTES &&
+	return f.GetNumbered() || f.GetUnit() <= pb.Unit_UNIT_BYTES &&
 		(f.GetCompression() > pb.Compression_COMPRESSION_NONE || r.input.Format == pb.Format_FORMAT_ARROW || encoded(r.source))
 }
 

@@ -64,6 +64,7 @@ func gone(f *pb.Fragment, text string) error {
 type decompressor struct {
 	fragment *pb.Fragment
 	file     File
+	raw      *io.SectionReader // the file's own bytes
 	in       io.Reader
 	release  func() // returns the decoder to its pool
 	offset   int64  // of the next byte of content
@@ -76,7 +77,7 @@ func openCompressed(f *pb.Fragment, o Options) (*decompressor, error) {
 		return nil, err
 	}
 	raw := section(file, f.GetSizeBytes())
-	d := &decompressor{fragment: f, file: file, in: raw, release: func() {}}
+	d := &decompressor{fragment: f, file: file, raw: raw, in: raw, release: func() {}}
 	switch f.GetCompression() {
 	case pb.Compression_COMPRESSION_GZIP:
 		err = d.gzip(raw)

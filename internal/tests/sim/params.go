@@ -92,7 +92,7 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	c.Grace = w.between(c.Fleet.Lease/2, 2*c.Fleet.Lease)
 	c.StandStill = max(w.between(0, 3*time.Second), timerLag) // or a late timer would count as a suspension
 	c.BackoffMax = w.between(time.Second, 4*time.Second)
-	c.Stuck, c.StuckPart = w.between(2*time.Second, 20*time.Second), w.between(100*time.Millisecond, 2*time.Second)
+	c.Stuck = w.between(2*time.Second, 20*time.Second)
 	c.Race, c.Alike, c.BreakerMax = one(w, []float64{0, 1, 1.5, 3}), w.pick(2, 8), w.between(c.BackoffMax, 10*time.Second)
 	c.PreemptAfter = c.Stuck / 2
 	c.LoneBytes = int64(w.pick(0, 1000)) * recordWidth

@@ -90,6 +90,10 @@ type Derivation struct {
 	Merge string
 	// PrefixLimit is set if that many rows of the partials, in source order, are enough for Merge.
 	PrefixLimit *int64
+	// For an input of unknown columns, FirstRecords is set if the query needs only that many of its first
+	// records. Limited means that it has a LIMIT and no ORDER BY, so that it might.
+	FirstRecords *int64
+	Limited      bool
 
 	// FileCondition is the query's condition on the PerFile columns, in SQL; empty if there is none.
 	// Files for which it isn't true can be skipped. It may fail on some values.
@@ -204,6 +208,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	} else if len(d.in.Columns) == 0 {
 		out := asWritten(query, nil, "the columns are known only when the previous stage has ended (`columns` declares them)")
 		out.Traits = traits
+		out.FirstRecords, out.Limited = firstRecords(queries[len(queries)-1].(node))
 		return out, nil
 	}
 	if err := d.reach(ctx, queries); err != nil {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strconv"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -92,6 +93,39 @@ func firstRows(m bound.Modifiers) int64 {
 	}
 	return m.Limit + max(m.Offset, 0)
 }
+
+// firstRecords returns how many records are enough for a query that can't be bound yet. It knows only
+// `SELECT columns FROM input LIMIT n OFFSET m`, whose meaning needs no binder.
+func firstRecords(query node) (enough *int64, limited bool) {
+	modifiers := nodes(query, "modifiers")
+	if query["type"] != "SELECT_NODE" || len(modifiers) != 1 || modifiers[0]["type"] != "LIMIT_MODIFIER" {
+		return nil, false
+	}
+	from := child(query, "from_table")
+	computes := func(n node) bool { return !slices.Contains([]string{"", "STAR", "COLUMN_REF"}, class(n)) }
+	switch {
+	case len(list(query, "group_sets")) > 0 || query["aggregate_handling"] != "STANDARD_HANDLING":
+		return nil, false
+	case from["type"] != "BASE_TABLE" || len(list(child(query, "cte_map"), "map")) > 0:
+		return nil, true
+	case query["where_clause"] != nil || query["having"] != nil || query["qualify"] != nil:
+		return nil, true
+	case query["sample"] != nil || from["sample"] != nil || anywhere(list(query, "select_list"), computes):
+		return nil, true
+	}
+	limit, err := strconv.ParseUint(constantText(child(modifiers[0], "limit")), 10, 60)
+	offset := uint64(0)
+	if given := child(modifiers[0], "offset"); given != nil && err == nil {
+		offset, err = strconv.ParseUint(constantText(given), 10, 60)
+	}
+	if err != nil {
+		return nil, true
+	}
+	return new(int64(max(limit+offset, 1))), true // one record shows the columns
+}
+
+// constantText returns the value of a constant as text. Other expressions give no number.
+func constantText(e node) string { return fmt.Sprint(child(e, "value")["value"]) }
 
 // tail writes ORDER BY, LIMIT and OFFSET for a FROM named made. Without that name, a sort key could mean an alias
 // of the user's.

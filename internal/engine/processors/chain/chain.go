@@ -22,9 +22,11 @@ type Link struct {
 	Format pb.Format
 	// Encodes means that the step only converts the previous step's records to another format.
 	Encodes bool
-	// stops means that the step ends when the next one has enough. This holds for a program, and for steps
+	// Headed means that the step's output begins with a line that is no record.
+	Headed bool
+	// Stops means that the step ends when the next one has enough. This holds for a program, and for steps
 	// that pass its output on. Other steps finish their batch.
-	stops bool
+	Stops bool
 }
 
 // New makes the links of a plan's steps. After an error, the caller closes the links that
@@ -38,7 +40,7 @@ func New(steps []*pb.Step, make func(*pb.Step) (processor.Step, error)) (links [
 		}
 		program := step.GetCommand() != nil && !step.GetCommand().GetOptions().GetWarm()
 		stops = program || stops && (step.GetSql() != nil || step.GetRead() != nil || step.GetEncode() != nil)
-		links = append(links, Link{Step: made, Format: written(step), Encodes: step.GetEncode() != nil, stops: stops})
+		links = append(links, Link{Step: made, Format: written(step), Encodes: step.GetEncode() != nil, Headed: headed(step), Stops: stops})
 	}
 	return links, nil
 }
@@ -77,7 +79,7 @@ func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 	if err != nil {
 		cancel(err)
 		pipe.quit = errNextFailed
-	} else if links[0].stops {
+	} else if links[0].Stops {
 		pipe.quit = processor.ErrEnough
 	}
 	close(pipe.stopped)
@@ -205,6 +207,12 @@ func (p *pipe) Read(into []byte) (int, error) {
 		p.taken <- struct{}{}
 	}
 	return n, nil
+}
+
+// headed reports whether a step writes the undeclared results of a Python function, after a line with their types.
+func headed(step *pb.Step) bool {
+	p := step.GetPython()
+	return p != nil && len(p.GetColumns()) == 0 && !p.GetJson() && !p.GetOptions().GetBatches()
 }
 
 // written returns the format of a step's output, if that is bytes.

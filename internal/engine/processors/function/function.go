@@ -65,13 +65,11 @@ func Map[R, O any](name string, f func(record R, emit func(O)) error) Function {
 		name: name, info: Info{Columns: columns, Record: record}, fault: errors.Join(faultIn, faultOut),
 		phases: map[pb.FunctionPhase]phase{
 			pb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *env) error {
-				emit, finish := emitter(ctx, e)
-				e.each = true
-				if err := read(ctx, e, func(record R) error { return called(f(record, emit)) }); err != nil {
+				emit, results := emitter(ctx, e)
+				if err := callEach(ctx, e, read, results, func(record R) error { return f(record, emit) }); err != nil {
 					return err
 				}
-				e.each = false
-				return finish()
+				return results.finish()
 			},
 		},
 	}
@@ -85,12 +83,15 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 		name: name, info: Info{Batches: true, Columns: columns, Record: record}, fault: errors.Join(faultIn, faultOut),
 		phases: map[pb.FunctionPhase]phase{
 			pb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *env) error {
-				emit, finish := emitter(ctx, e)
+				emit, results := emitter(ctx, e)
+				if err := e.permit(ctx); err != nil {
+					return err
+				}
 				input := &Input[R]{ctx: ctx, env: e, read: read}
 				if err := errors.Join(called(f(ctx, input, emit)), input.err); err != nil {
 					return err
 				}
-				return finish()
+				return results.finish()
 			},
 		},
 	}

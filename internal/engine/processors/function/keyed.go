@@ -3,7 +3,10 @@ package function
 import (
 	"context"
 	"fmt"
+	"reflect"
+	"strings"
 	"sync"
+	"unsafe"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -59,19 +62,60 @@ func (k *keyed[R, K, V]) run(ctx context.Context, e *env) error {
 		g.Close()
 		k.idle.Put(g)
 	}()
-	emit := emitTo[K](g)
-	err := k.read(ctx, e, func(record R) error {
-		e.each = true
-		if err := k.f(record, emit); err != nil {
-			return called(err)
+	r := &keyedResults[K, V]{ctx: ctx, env: e, gather: g, add: emitTo[K](g)}
+	hold := r.hold
+	err := callEach(ctx, e, k.read, r, func(record R) error {
+		if r.before = g.Added(); e.careful {
+			return k.f(record, hold)
 		}
-		e.each = false
-		return g.Err()
+		return k.f(record, r.add)
 	})
 	if err != nil {
 		return err
 	}
-	return g.Finish(ctx, e.out.WriteRecords)
+	return r.finish()
+}
+
+// keyedResults gathers values under keys. A value that is combined with others can't be taken back, so the
+// values of a careful call wait for its end.
+type keyedResults[K Key, V any] struct {
+	ctx    context.Context
+	env    *env
+	gather *sorted.Gather[V]
+	add    func(K, V)
+	before int64 // the values that were gathered before the current call
+	keys   []K
+	values []V
+}
+
+// heldValues is how many values of one call wait.
+const heldValues = 1 << 16
+
+func (r *keyedResults[K, V]) hold(key K, value V) {
+	if reflect.TypeFor[K]().Kind() == reflect.String { // it may be a view of a buffer that the function reuses
+		text := (*string)(unsafe.Pointer(&key))
+		*text = strings.Clone(*text)
+	}
+	if r.keys, r.values = append(r.keys, key), append(r.values, value); len(r.keys) == heldValues {
+		must(r.keep())
+	}
+}
+
+func (r *keyedResults[K, V]) keep() error {
+	for i, key := range r.keys {
+		r.add(key, r.values[i])
+	}
+	r.keys, r.values = r.keys[:0], r.values[:0]
+	return r.gather.Err()
+}
+
+func (r *keyedResults[K, V]) drop() bool {
+	r.keys, r.values = r.keys[:0], r.values[:0]
+	return r.gather.Added() == r.before
+}
+
+func (r *keyedResults[K, V]) finish() error {
+	return r.gather.Finish(r.ctx, r.env.out.WriteRecords)
 }
 
 func (k *keyed[R, K, V]) gather(e *env) *sorted.Gather[V] {

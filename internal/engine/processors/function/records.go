@@ -74,6 +74,10 @@ func newProgress(ctx context.Context, e *env) *progress {
 
 // done counts the current record, for which the function has returned err.
 func (p *progress) done(err error) error {
+	if err == processor.ErrStopped {
+		return cmp.Or(p.report(), err)
+	}
+	p.env.index++
 	if p.records++; err == nil && !p.due.Load() {
 		return nil
 	}
@@ -88,8 +92,10 @@ func (p *progress) done(err error) error {
 
 // report reports what was read, and fails if the attempt has ended.
 func (p *progress) report() error {
-	p.due.Store(false)
-	p.timer.Reset(pulse)
+	if p.due.Swap(false) {
+		p.timer.Reset(pulse)
+		p.env.sincePulse = 0
+	}
 	p.env.Read(p.records, p.bytes)
 	p.records, p.bytes = 0, 0
 	return context.Cause(p.ctx)
@@ -102,6 +108,9 @@ func (e *env) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(r
 	for rows, err := range format.PlacedRecords(ctx, e.guarded(), e.in) {
 		if err != nil {
 			return err
+		}
+		if rows.NumRows() > 0 {
+			e.Calls.Begin()
 		}
 		each, err := bind(rows.RecordBatch)
 		for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
@@ -167,6 +176,7 @@ func (l *lines) readPart(part processor.Part) error {
 		if err != nil {
 			return cmp.Or(context.Cause(l.ctx), err)
 		}
+		l.env.Calls.Begin()
 		if l.kept {
 			l.free = l.free[min(len(block.Text), len(l.free)):]
 		}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime/debug"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -19,12 +20,13 @@ const grace = 5 * time.Second
 // New makes the step that runs one phase of a function. A function that doesn't return within the grace
 // period after its context has ended is abandoned, because a goroutine can't be killed.
 func New(step *pb.FunctionStep, functions *Registry) processor.Step {
+	var logged atomic.Bool
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		run := functions.functions[step.GetName()].phases[step.GetPhase()]
 		if run == nil {
 			return processor.Fatal("this worker's binary has no function %q with a phase %v", step.GetName(), step.GetPhase())
 		}
-		e := &env{name: step.GetName(), Attempt: a, in: in, out: gate{out: out}}
+		e := &env{name: step.GetName(), Attempt: a, in: in, out: gate{out: out}, logged: &logged}
 		done := make(chan error, 1)
 		go func() { done <- e.protect(func() error { return run(ctx, e) }) }()
 		select {
@@ -50,8 +52,14 @@ type env struct {
 	name string
 	in   processor.Input
 	out  gate
+	// logged says that the step has logged a failed call. Later ones would flood the log.
+	logged *atomic.Bool
 	// each says that the function is working on the current record, which a failure then names.
 	each bool
+	// careful says that the current call may be costly: see carefulCalls.
+	careful bool
+	// index is the number of finished records, and sincePulse that of the calls since the last pulse.
+	index, sincePulse int64
 
 	// The current record is a row of rows or, if there are none, a line at an offset in a file.
 	rows   format.Rows
@@ -78,7 +86,7 @@ func (e *env) bad(reason string) *processor.BadRecord {
 }
 
 // fault describes an error or a panic of the user's function.
-func (e *env) fault(how string, v any, stack []byte) error {
+func (e *env) fault(how string, v any, stack []byte) *processor.Failure {
 	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %v", e.name, how, format.Where(e.place()), v)
 	if f.Detail.Detail = string(stack); e.each {
 		f.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(e.bad(fmt.Sprint(v)))}

@@ -10,6 +10,7 @@ import (
 
 // Gather combines values by key, and spills to disk at its memory limit. It is owned by one goroutine.
 type Gather[V any] struct {
+	added   int64
 	options Options[V]
 	table   *table[V]
 	limit   int   // the table's memory limit, in bytes
@@ -38,7 +39,7 @@ func (g *Gather[V]) Begin(o Options[V]) {
 
 // Add combines a value with its key's. It copies the key. Err reports a failure.
 func (g *Gather[V]) Add(key string, value V) {
-	if !g.table.add(key, value) {
+	if g.added++; !g.table.add(key, value) {
 		g.addSlowly(key, value)
 	}
 	if g.table.weight > g.limit {
@@ -53,6 +54,9 @@ func (g *Gather[V]) addSlowly(key string, value V) {
 	}
 	g.table.add(key, value)
 }
+
+// Added counts the calls of Add.
+func (g *Gather[V]) Added() int64 { return g.added }
 
 // Err returns the first error.
 func (g *Gather[V]) Err() error { return g.err }

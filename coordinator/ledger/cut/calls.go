@@ -1,0 +1,145 @@
+package cut
+
+import (
+	"math"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// OfRecords lays out a stage whose positions are the records of earlier stages, of some bytes in all.
+func OfRecords(c *pb.Cut, records plan.Position, bytes int64) *Layout {
+	all := &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(max(records, 1)), SizeBytes: bytes}
+	return New(&pb.Plan{Fragments: []*pb.Fragment{all}}, &pb.StagePlan{Cut: c})
+}
+
+// CallPace sizes the batches of a stage of calls, in which a record may take a microsecond or an hour.
+// Batches start with one call, and grow while they finish in time. They start again with one call after
+// a surprisingly slow record (as in TCP's slow start: V. Jacobson, SIGCOMM 1988).
+type CallPace struct {
+	// Calls describes the stage.
+	Calls *pb.Calls
+
+	window             float64 // the largest next batch, in positions; at least one call
+	positions, seconds float64 // of recent batches, without seeking and loading
+	seeking            float64 // the recent seconds before a batch's first record
+	quickest           float64 // the seconds of the quickest batch
+	handsBack          bool    // a batch has run out of time between two calls
+}
+
+// Timing is the measurement of one batch of calls.
+type Timing struct {
+	// Positions are done, and had this many Records.
+	Positions plan.Position
+	Records   int64
+	// Calling is the time from the first record on, and Seeking the time before.
+	Calling, Seeking time.Duration
+	// HandedBack means that the batch ended because its time, CallFor, was over.
+	HandedBack bool
+	CallFor    time.Duration
+}
+
+const (
+	// growth is how much larger than a finished batch the next one may be.
+	growth = 4
+	// memory is the weight that earlier measurements keep at each new one.
+	memory = 0.7
+	// A batch should take seekShare times as long as finding its first record, and fixedShare times as
+	// long as the work that every batch repeats.
+	seekShare, fixedShare = 10, 5
+	// patience is the multiple of its expected time after which a batch hands its records back.
+	patience = 2
+	// A compressed file stays in one batch if it takes at most wholeTargets times the target time.
+	wholeTargets = 30
+	// shortestBatch is the time to which batches shrink toward the end, in seconds.
+	shortestBatch = 0.005
+	// shortestCallFor keeps a short delay of the worker from ending a batch.
+	shortestCallFor = 100 * time.Millisecond
+)
+
+// Learn takes a measurement.
+func (p *CallPace) Learn(t Timing) {
+	size, seconds := float64(t.Positions), max(t.Calling.Seconds(), 1e-6)
+	p.window = max(p.window, growth*min(size, max(p.window, p.call())))
+	if t.Records == 0 { // the batch lay inside a long record, or after the end of a compressed file
+		p.positions += size
+		return
+	}
+	if t.HandedBack {
+		p.positions, p.seconds, p.handsBack = 0, 0, true
+		if t.Calling > patience*t.CallFor { // the batch's mean speed hides its last record
+			p.window = 0
+		}
+	}
+	p.positions, p.seconds = memory*p.positions+size, memory*p.seconds+seconds
+	p.seeking = memory*p.seeking + (1-memory)*t.Seeking.Seconds()
+	if p.quickest == 0 || seconds < p.quickest {
+		p.quickest = seconds
+	}
+}
+
+// call returns the positions of one call.
+func (p *CallPace) call() float64 { return float64(max(p.Calls.GetPositions(), 1)) }
+
+// speed is in positions per second; 0 while it is unknown.
+func (p *CallPace) speed() float64 {
+	if p.seconds == 0 {
+		return 0
+	}
+	return p.positions / p.seconds
+}
+
+// target returns how many seconds of calls a batch should have.
+func (p *CallPace) target(s *Sizes) float64 { return max(s.Target.Seconds(), seekShare*p.seeking) }
+
+// wanted returns the size of the next batch: a whole number of calls, and at most some positions.
+func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
+	seconds := p.target(s)
+	if !p.handsBack { // the quickest batch's time may be the same for any number of records
+		seconds = max(seconds, fixedShare*p.quickest)
+	}
+	size := math.Ceil(float64(a.Left) / float64(2*max(a.Slots, 1)))
+	if speed := p.speed(); speed > 0 {
+		size = min(max(size, speed*max(shortestBatch, p.seeking)), speed*seconds)
+	}
+	if a.Most > 0 {
+		most = min(most, float64(a.Most))
+	}
+	return plan.Position(max(math.Floor(min(size, p.window, most)/p.call()), 1) * p.call())
+}
+
+// End returns the end of a batch at the start of the free range [from, end).
+func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan.Position {
+	want, f := p.wanted(s, a, y.bounds(s).most), y.at(from)
+	last := min(y.starts[f+1], end)
+	switch {
+	case last-from <= want, y.whole[f] && !p.Calls.GetMayStop():
+		return y.late(from, end, want, s.MaxFiles)
+	case y.whole[f] && a.Most == 0 && p.takesWhole(last-from, s, a):
+		return last
+	case p.call() > 1 || y.whole[f]: // another cut would make a call of another size
+		return from + want
+	}
+	return y.cutNear(f, from, last, from+want)
+}
+
+// takesWhole reports whether the rest of a compressed file is one batch. Each part of it would have to
+// decompress all earlier parts again.
+func (p *CallPace) takesWhole(size plan.Position, s *Sizes, a Ask) bool {
+	othersHaveWork := size <= a.Left/plan.Position(max(a.Slots, 1))
+	return othersHaveWork && float64(size) <= wholeTargets*min(p.window, p.speed()*p.target(s))
+}
+
+// CallFor returns the time after which the batch [from, to) starts no further call.
+func (p *CallPace) CallFor(y *Layout, from, to plan.Position, s *Sizes) time.Duration {
+	if p.speed() == 0 {
+		return shortestCallFor
+	}
+	longest := p.target(s)
+	if f := y.at(from); y.whole[f] && to == y.starts[f+1] {
+		longest *= wholeTargets
+	}
+	const day = 24 * 3600 // a faulty worker's measurement must not overflow
+	return max(time.Duration(patience*min(float64(to-from)/p.speed(), longest, day)*1e9), shortestCallFor)
+}

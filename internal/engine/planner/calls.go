@@ -1,0 +1,191 @@
+package planner
+
+import (
+	"context"
+	"math"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+)
+
+// A function's records may be slow, so its batches must be able to begin and end at any record. That
+// holds if the function reads the source directly. Otherwise its input is stored, and a new stage has
+// those records as its positions.
+
+// caller describes a step that calls the user's code.
+type caller struct {
+	// records is the number of records in a call; 0 for one, or for a whole batch.
+	records uint32
+	// wholeBatch means that the step can't end a batch early.
+	wholeBatch bool
+	// shared, timed and final are as in pb.Calls. With final, calls are retried only if the job says so.
+	shared, timed, final bool
+	// alone means that the step doesn't join the stage of an earlier function.
+	alone bool
+	// numbered means that a record's position must be the number of records before it, however large the
+	// source is. Blank lines, comments and unreadable records count.
+	numbered bool
+}
+
+// prepareCalls makes the current stage ready for a step that calls the user's code. The flow must already
+// be that step's input, and the step must be added next.
+func (b *builder) prepareCalls(how caller) error {
+	stage := b.open()
+	if b.spec.GetFollow() != nil {
+		return nil
+	}
+	direct := b.readsSourceDirectly()
+	if !direct && !b.joinsCalls(how) && b.mayStoreInput() {
+		if err := b.beginOverRecords(); err != nil {
+			return err
+		}
+		stage, direct = b.current, true
+	}
+	calls := stage.GetCalls()
+	if calls == nil {
+		divisible := direct && !b.isOneBatch()
+		calls = &pb.Calls{
+			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: b.callRetries(how),
+			Final: how.final, Shared: how.shared, Timed: true,
+		}
+		stage.Calls, b.numbered = calls, b.numbered || how.numbered && scansInput(stage)
+	}
+	calls.Positions, calls.Timed = max(calls.GetPositions(), int64(how.records), 1), calls.GetTimed() && how.timed
+	return nil
+}
+
+func (b *builder) callRetries(how caller) uint32 {
+	if b.spec.Retries == nil && !how.final {
+		return api.DefaultRetries
+	}
+	return b.spec.GetRetries()
+}
+
+// readsSourceDirectly reports whether the next step gets the source's own records, each of which has a
+// position that a worker can find.
+func (b *builder) readsSourceDirectly() bool {
+	if b.input != b.graph.source || !scansInput(b.current) || b.plan.GetDocuments() {
+		return false
+	}
+	format := b.plan.GetFormat()
+	return !slices.ContainsFunc(b.plan.GetFragments(), func(f *pb.Fragment) bool {
+		switch format {
+		case pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON:
+			return f.GetPath() == "" // inline records have no offsets
+		case pb.Format_FORMAT_PARQUET:
+			return f.GetWhole()
+		case pb.Format_FORMAT_ARROW:
+			return f.GetUnit() != pb.Unit_UNIT_ROWS
+		}
+		return false
+	})
+}
+
+// joinsCalls reports whether a step runs beside the function before it, so that the two overlap.
+func (b *builder) joinsCalls(how caller) bool {
+	first := b.current.GetCalls()
+	if first == nil || b.isOneBatch() || how.alone {
+		return false
+	}
+	return !first.GetShared() && !how.shared && first.GetFinal() == how.final
+}
+
+// mayStoreInput reports whether a new stage may read the flow.
+func (b *builder) mayStoreInput() bool {
+	switch {
+	case b.flow.kind() != pb.OutputKind_OUTPUT_KIND_ARROW, len(b.current.GetSteps()) == 0 && !duckdb.Built:
+		return false
+	case b.last.stage.GetExchange() > pb.Exchange_EXCHANGE_FORWARD: // the user has chosen the batches
+		return false
+	case b.spec.GetSink().GetFiles().GetName() != "":
+		return false
+	}
+	programGetsFiles := b.next.GetCommand() != "" && scansInput(b.current) && !b.isOneBatch()
+	return !programGetsFiles
+}
+
+// beginOverRecords ends the current stage, and begins one whose positions are its records.
+func (b *builder) beginOverRecords() error {
+	if len(b.current.GetSteps()) == 0 {
+		if err := b.copyAll(false); err != nil {
+			return err
+		}
+	}
+	if b.input.stage != nil {
+		b.current.Name = b.input.name
+	}
+	b.begin(&pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*pb.Read{b.forwarded()}}, b.flow)
+	b.spreadAnswer = true
+	return nil
+}
+
+// forwarded returns a read of the latest stage, in which each record goes to one batch.
+func (b *builder) forwarded() *pb.Read {
+	return &pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_FORWARD}
+}
+
+// leaveSharedCalls begins a new stage after calls that share a process. Hundreds of their batches run at
+// once, and each would need its own instance of DuckDB, or write its own file.
+func (b *builder) leaveSharedCalls() {
+	known := b.flow.kind() == pb.OutputKind_OUTPUT_KIND_ARROW && len(b.flow.columns) > 0
+	keepsBatches := b.isOneBatch() || b.spec.GetSink().GetFiles().GetName() != ""
+	if b.current.GetCalls().GetShared() && known && !keepsBatches {
+		b.begin(b.partitioned(b.forwarded()), b.flow)
+		b.spreadAnswer = true
+	}
+}
+
+// mayEndEarly reports whether a stage can end when it has enough records. A stage over partitions can't.
+func mayEndEarly(stage *pb.StagePlan) bool {
+	return stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE || stage.GetInput() == pb.StageInput_STAGE_INPUT_RECORDS
+}
+
+// limitCalls ends a function's calls when the query after it has enough records, although the columns of
+// those records are unknown.
+func (b *builder) limitCalls(d *derive.Derivation) {
+	switch {
+	case b.current.GetCalls() == nil || !mayEndEarly(b.current):
+	case d.FirstRecords != nil:
+		b.current.PrefixLimit = d.FirstRecords
+	case d.Limited:
+		b.plan.Notes = append(b.plan.Notes, "stage "+b.name+": the LIMIT can stop the calls before it only if their columns are declared, "+columnsHint)
+	}
+}
+
+// Text of up to countedBytes is counted during planning, which takes milliseconds. Calls of a fixed size
+// are worth a longer count, because batches in bytes would each end with a smaller call.
+const countedBytes, countedBytesForSize = 4 << 20, 64 << 20
+
+// measureCalls prepares the source's text for the stages that call the user's code on it.
+func (b *builder) measureCalls(ctx context.Context) error {
+	var all []*pb.Calls
+	exact := int64(countedBytes)
+	for _, stage := range b.stages {
+		cut, calls := stage.GetCut(), stage.GetCalls()
+		bySpeed := cut.GetRule() == pb.CutRule_CUT_RULE_LATE && !cut.GetWholeFiles()
+		if scansInput(stage) && calls != nil && (bySpeed || b.numbered) {
+			if all = append(all, calls); calls.GetPositions() > 1 {
+				exact = countedBytesForSize
+			}
+		}
+	}
+	fragments := b.plan.GetFragments()
+	isText := flow{format: b.plan.GetFormat()}.isText() && !b.plan.GetDocuments()
+	if len(all) == 0 || b.planOnly || !isText || !slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return f.GetPath() != "" }) {
+		return nil
+	}
+	if b.numbered {
+		exact = math.MaxInt64
+	}
+	perRecord, err := b.reader().Number(ctx, fragments, exact)
+	for _, calls := range all {
+		calls.Positions *= perRecord
+	}
+	if b.numbered && slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return f.GetRecords() > 0 }) {
+		b.plan.Fragments = slices.DeleteFunc(fragments, func(f *pb.Fragment) bool { return f.GetRecords() == 0 }) // each would have a position
+	}
+	return err
+}

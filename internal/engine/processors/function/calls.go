@@ -1,0 +1,144 @@
+package function
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime/debug"
+	"sync"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// carefulCalls is how many calls after each pulse are watched, and can always be undone. That costs up to
+// a microsecond each. A function that makes more calls in a pulse is cheap to repeat.
+const carefulCalls = 512
+
+// caller calls a function of one record under the rules of processor.Calls.
+type caller[R any] struct {
+	*env
+	ctx     context.Context
+	f       func(R) error
+	results results
+
+	slow     *time.Timer
+	mu       sync.Mutex
+	watching bool // a call runs, so the current record doesn't change
+}
+
+// callEach calls f for each record, until the batch ends or stops.
+func callEach[R any](ctx context.Context, e *env, read reader[R], results results, f func(R) error) error {
+	c := &caller[R]{env: e, ctx: ctx, f: f, results: results}
+	c.slow = time.AfterFunc(processor.SlowCall, c.showSlow)
+	defer c.slow.Stop()
+	if err := read(ctx, e, c.call); err != processor.ErrStopped {
+		return err
+	}
+	return nil
+}
+
+func (c *caller[R]) call(record R) error {
+	c.sincePulse++
+	if c.careful = c.sincePulse <= carefulCalls; c.careful && c.index > 0 && c.Calls.Overdue() {
+		c.Calls.HandBack(c.mark())
+		return processor.ErrStopped
+	}
+	err := c.try(record)
+	if err == nil {
+		return c.results.keep()
+	}
+	return c.retry(record, err)
+}
+
+func (c *caller[R]) mark() processor.Mark {
+	file, offset := c.place()
+	return processor.Mark{Index: c.index, File: file, Offset: offset}
+}
+
+// try makes one call. Its error is a *BadRecord or a *processor.Failure.
+func (c *caller[R]) try(record R) (err error) {
+	must(c.permit(c.ctx))
+	if c.each = true; c.careful {
+		c.watch(true)
+	}
+	defer func() {
+		if c.careful {
+			c.watch(false)
+		}
+		if c.each { // the call has not returned
+			v := recover()
+			if _, left := v.(stop); left {
+				panic(v)
+			}
+			err, c.each = c.fault("panicked", v, debug.Stack()), false
+		}
+	}()
+	if err = c.f(record); err != nil && !errors.As(err, new(*BadRecord)) {
+		err = c.fault("failed", err, nil)
+	}
+	c.each = false
+	return err
+}
+
+// retry repeats a call that has failed with err, and gives its record up if no call succeeds.
+func (c *caller[R]) retry(record R, err error) error {
+	for retry := 1; ; retry++ {
+		failure, failed := err.(*processor.Failure)
+		last := !failed || retry > c.Calls.Rules().Retries
+		if last && retry > 1 {
+			c.Calls.Retried(1, !failed)
+		}
+		switch {
+		case err == nil:
+			return c.results.keep()
+		case !failed: // a bad record keeps what it has emitted
+			must(c.results.keep())
+			return err
+		case !c.results.drop():
+			return failure // the batch runs again
+		case last:
+			return c.guarded().GiveUp(c.mark(), c.bad(failure.Detail.GetBadRecords()[0].GetReason()), failure)
+		}
+		if retry == 1 && c.Log != nil && !c.logged.Swap(true) {
+			c.Log(fmt.Appendf(nil, "%v; trying again\n", failure))
+		}
+		select {
+		case <-time.After(c.Calls.Pause(retry)):
+		case <-c.ctx.Done():
+			return context.Cause(c.ctx)
+		}
+		c.careful = true
+		err = c.try(record)
+	}
+}
+
+// watch begins or ends the watch over a call.
+func (c *caller[R]) watch(on bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.watching = on; on {
+		c.slow.Reset(processor.SlowCall)
+	} else {
+		c.Calls.Slow("")
+	}
+}
+
+func (c *caller[R]) showSlow() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.watching {
+		bad := c.bad("")
+		c.Calls.Slow(format.Excerpt(bad.Record, api.MaxBadRecordBytes) + format.Where(bad.File, bad.Offset))
+	}
+}
+
+// permit waits until the job's rate allows a call.
+func (e *env) permit(ctx context.Context) error {
+	if e.Permit == nil {
+		return nil
+	}
+	return e.Permit(ctx)
+}

@@ -1,0 +1,165 @@
+package source
+
+import (
+	"context"
+	"errors"
+	"io"
+	"math"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+const (
+	// sampledFiles is how many files of a large source are sampled, and sampledBytes how much of each.
+	sampledFiles, sampledBytes = 16, 1 << 20
+	// estimateMargin enlarges an estimated number of records. Too many positions cost a few empty batches,
+	// while the records beyond the last position are one batch.
+	estimateMargin = 1.5
+)
+
+// Number prepares text files for batches of a few records, and returns the mean positions of a record.
+// If the files have at most exactBytes, their positions become the numbers of their records. Otherwise
+// plain files keep their bytes, and compressed files get an estimated number.
+func (r *Reader) Number(ctx context.Context, fragments []*pb.Fragment, exactBytes int64) (perRecord int64, err error) {
+	var total int64
+	for _, f := range fragments {
+		total += f.GetSizeBytes()
+	}
+	if total <= exactBytes {
+		return 1, r.options.each(ctx, len(fragments), func(i int) error {
+			records, _, err := r.count(ctx, fragments[i], math.MaxInt64)
+			setRecords(fragments[i], records)
+			return err
+		})
+	}
+	var plain, compressed struct{ files, records, bytes int64 } // of the samples
+	for _, f := range fragments {
+		sum, own := &plain, 0.0
+		if r.numbered(f) {
+			sum = &compressed
+		}
+		if sum.files < sampledFiles && (sum == &compressed || sum.bytes < sampledBytes) {
+			records, bytes, err := r.count(ctx, f, sampledBytes)
+			if err != nil {
+				return 0, err
+			}
+			sum.files, sum.records, sum.bytes = sum.files+1, sum.records+records, sum.bytes+bytes
+			own = float64(records) / float64(max(bytes, 1))
+		}
+		if sum == &compressed {
+			perByte := max(own, float64(sum.records)/float64(max(sum.bytes, 1)))
+			f.Numbered, f.Extent = true, int64(estimateMargin*perByte*float64(f.GetSizeBytes()))+1
+		}
+	}
+	if compressed.files > 0 {
+		return 1, nil
+	}
+	return max(plain.bytes/max(plain.records, 1), 1), nil
+}
+
+func setRecords(f *pb.Fragment, records int64) {
+	f.Numbered, f.Whole, f.Records, f.Extent = true, false, records, max(records, 1)
+}
+
+// count counts the records in about the first most bytes of a file, and returns the bytes that it took.
+func (r *Reader) count(ctx context.Context, f *pb.Fragment, most int64) (records, bytes int64, err error) {
+	in, err := r.openNumbered(ctx, &pb.Split{To: f.GetExtent(), Source: f})
+	if err != nil {
+		return 0, 0, err
+	}
+	defer in.Close()
+	file := in.(format.Text).Closer.(*decompressor).raw
+	for text := newRecordReader(r.dialect, cancellable{ctx, in}); bytes <= most; bytes, _ = file.Seek(0, io.SeekCurrent) {
+		_, n, err := text.take(math.MaxInt64)
+		if records += n; err == io.EOF {
+			return records, f.GetSizeBytes(), nil
+		} else if err != nil {
+			return 0, 0, err
+		}
+	}
+	return records, bytes, nil
+}
+
+// Located is the place of a record in a batch.
+type Located struct {
+	// From and To are its positions, counted from the batch's start.
+	From, To int64
+	// Split is the index of its split, and BytesBefore estimates the batch's bytes before it.
+	Split       int
+	BytesBefore int64
+}
+
+// MayLocate reports whether Locate can tell the records of a batch apart. It can't if the batch has a text
+// file twice, or begins at the position that stands for all further records of a compressed file.
+func (r *Reader) MayLocate(splits []*pb.Split) bool {
+	seen := make(map[string]bool, len(splits))
+	for _, s := range splits {
+		f := s.GetSource()
+		onlyRest := r.numbered(f) && f.GetWhole() && s.GetFrom() > 0 && s.GetFrom() == f.GetExtent()-1
+		if onlyRest || seen[f.GetPath()] && f.GetUnit() <= pb.Unit_UNIT_BYTES {
+			return false
+		}
+		seen[f.GetPath()] = true
+	}
+	return true
+}
+
+// Locate finds a record of a batch: by its offset in a text file, and otherwise by its index.
+func (r *Reader) Locate(ctx context.Context, splits []*pb.Split, mark processor.Mark) (Located, error) {
+	var before Located
+	for i, s := range splits {
+		f, from, to := s.GetSource(), int64(0), int64(0)
+		if f.GetUnit() > pb.Unit_UNIT_BYTES {
+			records := min(s.GetTo(), f.GetRecords()) - s.GetFrom()
+			if mark.Index < records {
+				from, to = s.GetFrom()+mark.Index, s.GetFrom()+mark.Index+1
+			}
+			mark.Index -= records
+		} else if f.GetPath() == mark.File {
+			var err error
+			if from, to, err = r.locateText(ctx, s, mark.Offset); err != nil {
+				return before, err
+			}
+		}
+		if start := before.From - s.GetFrom(); to > 0 {
+			return Located{start + from, start + to, i, before.BytesBefore + splitBytes(&pb.Split{From: s.GetFrom(), To: from, Source: f})}, nil
+		}
+		before.From, before.BytesBefore = before.From+s.GetTo()-s.GetFrom(), before.BytesBefore+splitBytes(s)
+	}
+	return before, ErrNoPosition
+}
+
+// ErrNoPosition means that a record has no position of its own, as beyond the estimated end of a file.
+var ErrNoPosition = errors.New("the batch can't end at this record")
+
+// locateText returns the positions of the record at an offset of a split's file.
+func (r *Reader) locateText(ctx context.Context, s *pb.Split, offset int64) (from, to int64, err error) {
+	errFound := errors.New("found")
+	numbered, index := r.numbered(s.GetSource()), s.GetFrom()
+	from, to = -1, s.GetTo()
+	err = r.eachText(ctx, s, 0, func(record Record) error {
+		at := record.Offset
+		if numbered || index == s.GetFrom() {
+			at = index
+		}
+		switch index++; {
+		case at >= s.GetTo():
+			return ErrNoPosition
+		case from >= 0:
+			to = at
+			return errFound
+		case record.Offset <= offset && offset <= record.Offset+record.Size:
+			from = at
+		}
+		return nil
+	})
+	switch {
+	case err != nil && err != errFound:
+		return 0, 0, err
+	case from < 0:
+		return 0, 0, ErrNoPosition
+	}
+	return from, to, nil
+}

@@ -1,0 +1,140 @@
+package attempt
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// calling runs a batch of a stage of calls. Such a batch may stop before any record, while its input is
+// read ahead. So only the calling step counts records, and the reader's bad records wait until it is
+// known whether they belong to the batch.
+type calling struct {
+	*batch
+	source *source.Reader
+
+	mu     sync.Mutex
+	unread []*processor.BadRecord
+}
+
+// run runs the steps, and adds the stop and the timing to the outcome.
+func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output) error {
+	started, planned := time.Now(), c.job.GetStage().GetCalls()
+	rules := processor.CallRules{
+		Retries: int(planned.GetRetries()), For: c.lease.GetCallFor().AsDuration(), Futile: futile,
+		MayStop: planned.GetMayStop() && c.source.MayLocate(c.lease.GetSplits()),
+	}
+	if c.lease.GetLastCall() {
+		rules.Retries = 0
+	}
+	rules.Timeout = c.job.GetSpec().GetLimits().GetBatchTimeout().AsDuration()
+	calls := processor.NewCalls(rules)
+	c.live.calls.Store(calls)
+	if c.attempt.Calls = calls.Later(); rules.MayStop {
+		links = c.stoppable(links, int(planned.GetStep()), calls)
+	}
+	if err := run(ctx, &c.attempt, links, in, out); err != nil {
+		return err
+	}
+	report := calls.Report()
+	if c.outcome.Loading = durationpb.New(report.Loading); !report.Began.IsZero() && rules.MayStop {
+		c.outcome.Seeking = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
+	}
+	if c.repeated = report.Repeated; report.Failure != nil && rules.Retries > 0 {
+		c.repeated = max(c.repeated-1, 0) // the failed record is counted when it is set aside
+	}
+	if !rules.MayStop {
+		return nil
+	}
+	return c.settle(ctx, report, in)
+}
+
+// stoppable returns links in which the calling step may end the batch early.
+func (c *calling) stoppable(links []chain.Link, caller int, calls *processor.Calls) []chain.Link {
+	links = slices.Clone(links)
+	for i := range links[:caller] {
+		links[i].Stops = true
+		links[i].Step = adapted{links[i].Step, func(a *processor.Attempt) { a.Read, a.Skip, a.Unread = func(int64, int64) {}, c.hold, c.hold }}
+	}
+	links[caller].Step = adapted{links[caller].Step, func(a *processor.Attempt) { a.Read, a.Unread, a.Calls = c.attempt.Read, c.hold, calls }}
+	return links
+}
+
+// adapted is a step that gets its own view of the attempt.
+type adapted struct {
+	processor.Step
+	adapt func(*processor.Attempt)
+}
+
+// Run runs the step with an adapted copy of the attempt.
+func (s adapted) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	own := *a
+	s.adapt(&own)
+	return s.Step.Run(ctx, &own, in, out)
+}
+
+// hold keeps a record that could not be read.
+func (c *calling) hold(bad *processor.BadRecord) error {
+	own := *bad
+	own.Record = slices.Clone(bad.Record)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.unread = append(c.unread, &own)
+	return nil
+}
+
+// settle counts the bytes and the unreadable records up to the batch's end, or up to its stop.
+func (c *calling) settle(ctx context.Context, report processor.CallReport, in processor.Input) error {
+	var bytes int64
+	for _, part := range in.Parts {
+		bytes += part.Bytes
+	}
+	if mark := report.Stop; mark != nil {
+		at := source.Located{From: mark.Index, To: mark.Index + 1}
+		if splits := c.lease.GetSplits(); len(splits) > 0 {
+			var err error
+			if at, err = c.source.Locate(ctx, splits, *mark); err != nil {
+				return err
+			}
+			c.forgetFrom(*mark, splits[at.Split+1:])
+		}
+		start := c.lease.GetRange().GetFrom()
+		bytes, c.outcome.Stop = at.BytesBefore, &pb.Stop{At: start + at.From}
+		if report.Failure != nil {
+			c.outcome.Stop.Failure, c.outcome.Stop.FailedTo = report.Failure.Detail, start+at.To
+		}
+	}
+	c.live.bytes.Store(bytes)
+	for _, bad := range c.unread {
+		if err := c.attempt.SkipUnread(bad); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// forgetFrom drops the unreadable records from a mark on. Later are the splits after the mark's.
+func (c *calling) forgetFrom(mark processor.Mark, later []*pb.Split) {
+	files := map[string]bool{}
+	for _, s := range later {
+		files[s.GetSource().GetPath()] = true
+	}
+	c.unread = slices.DeleteFunc(c.unread, func(bad *processor.BadRecord) bool {
+		return bad.Offset >= 0 && (files[bad.File] || bad.File == mark.File && bad.Offset >= mark.Offset)
+	})
+}
+
+// stoppedAtStart reports whether the batch's first record has failed, so that it has no output.
+func (b *batch) stoppedAtStart() bool {
+	stop := b.outcome.GetStop()
+	return stop != nil && stop.GetAt() == b.lease.GetRange().GetFrom()
+}

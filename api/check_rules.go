@@ -3,7 +3,6 @@ package api
 import (
 	"errors"
 	"fmt"
-	"maps"
 	"regexp"
 	"slices"
 	"strings"
@@ -24,6 +23,8 @@ func (c *checker) rules(spec *pb.JobSpec) {
 	c.sortedStages(spec)
 	c.urls(spec)
 	c.streaming(spec)
+	c.rate(spec)
+	c.stageLabels(spec)
 	if limit := spec.GetLimits().GetMaxBad(); limit != "" {
 		if _, err := ParseMaxBad(limit); err != nil {
 			c.add("limits.max_bad", "is "+quoted(limit), maxBadHint)
@@ -162,6 +163,7 @@ func (c *checker) stage(at string, stage *pb.Stage) {
 		}
 		c.python(at+".python_options", stage.GetPythonOptions())
 	}
+	c.needs(at, stage)
 	if stage.GetColumns() != "" && stage.GetPython() == "" && stage.GetCommand() == "" {
 		c.add(at+".columns", "apply only to command and python stages", "leave them out; the input's columns are declared by source.types")
 	}
@@ -204,11 +206,7 @@ func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions
 			c.add(fmt.Sprintf("%s.ok_exit[%d]", at, i), fmt.Sprintf("is %d", status), fmt.Sprintf("it must be from 0 to %d", MaxExitStatus))
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(options.GetEnv())) {
-		if strings.Contains(name, "=") {
-			c.add(join(at+".env", name), "has = in its name", "a name without it")
-		}
-	}
+	c.variables(at, options.GetEnv())
 	if f := options.GetInputFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_FILES {
 		c.add(at+".input_format", "is "+ShortName(f), "lines, csv, json or arrow: a program reads a stream")
 	}

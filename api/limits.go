@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/millrace/millrace/internal/needs"
 )
 
 // The limits of a job.
@@ -112,6 +114,11 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Stage.sql":                     {1, MaxQueryBytes, 0},
 		"millrace.v1.Stage.command":                 {1, MaxCommandBytes, 0},
 		"millrace.v1.Stage.python":                  {1, MaxPathBytes, 0},
+		"millrace.v1.Stage.cpus":                    {0, needs.MaxCPUs, 0},
+		"millrace.v1.Stage.gpus":                    {0.01, needs.MaxGPUs, 0},
+		"millrace.v1.Stage.labels":                  {0, MaxLabels, MaxLabelBytes},
+		"millrace.v1.PythonOptions.env":             {0, MaxEnvironment, MaxEnvironmentBytes},
+		"millrace.v1.PythonOptions.environment":     {0, MaxLabelBytes, 0},
 		"millrace.v1.Repeat.stages":                 {1, MaxStages, 0},
 		"millrace.v1.Repeat.until":                  {0, MaxQueryBytes, 0},
 		"millrace.v1.Repeat.max_rounds":             {1, MaxPlanStages, 0},
@@ -152,6 +159,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Batching.partitions":           {0, MaxPartitions, 0},
 		"millrace.v1.Limits.deadline":               {1, inf, 0},
 		"millrace.v1.Limits.batch_timeout":          {1, inf, 0},
+		"millrace.v1.Limits.rate":                   {0, 30, 0},
 		"millrace.v1.Limits.max_bad":                {0, 30, 0},
 	}
 })

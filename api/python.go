@@ -53,3 +53,11 @@ func PythonPackage(path, text string) (root, name string) {
 func PythonInterpreter(options *pb.PythonOptions) string {
 	return cmp.Or(options.GetInterpreter(), "python3")
 }
+
+// PythonProcessor returns the processor that a worker needs for a Python stage.
+func PythonProcessor(options *pb.PythonOptions) string {
+	if name := options.GetEnvironment(); name != "" {
+		return "python:" + name
+	}
+	return "command:" + PythonInterpreter(options)
+}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/needs"
 )
 
 // Limits of an attach: the lengths of lists, and of strings in bytes.
@@ -96,6 +97,8 @@ func checkCapacity(a *pb.Attach) error {
 		return fmt.Errorf("sessions count from 1")
 	case a.GetSlots() < 1 || a.GetSlots() > maxSlots:
 		return fmt.Errorf("it has %d slots; it must be 1 to %d", a.GetSlots(), maxSlots)
+	case a.GetGpus() > needs.MaxGPUs:
+		return fmt.Errorf("it has %d GPUs; at most %d are allowed", a.GetGpus(), needs.MaxGPUs)
 	case a.GetMemoryBytes() < 0:
 		return fmt.Errorf("its memory is %d bytes", a.GetMemoryBytes())
 	case len(a.GetVersion()) > maxVersion:

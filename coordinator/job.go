@@ -113,7 +113,7 @@ func (j *job) context(stage int, sj, old *state.Job) (c *pb.JobContext, body []b
 	}
 	j.learnUploads(sj)
 	c = &pb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
-	c.Overflow = sj.StoredSpec()
+	c.Overflow, c.User = sj.StoredSpec(), sj.Settings.User
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(plan.JobID(first))
 	}
@@ -160,6 +160,19 @@ func (l *leader) changed(id plan.JobID) {
 		token(s.changed)
 	}
 	l.publishSoon(j)
+}
+
+// stageEnded informs the workers that have had a lease of the job.
+func (l *leader) stageEnded(e ledger.StageEnded) {
+	j := l.jobs[e.Job]
+	if j == nil {
+		return
+	}
+	for _, s := range j.holders {
+		if out := l.to(s.worker, s.number); out != nil {
+			out.EndedStages = append(out.EndedStages, &pb.Range{Job: uint64(e.Job), Stage: uint32(e.Stage)})
+		}
+	}
 }
 
 // jobEnded starts the cleanup of a job, and informs its workers and clients.

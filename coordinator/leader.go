@@ -148,6 +148,12 @@ func (l *leader) Do(order ledger.Order) {
 		l.attached(e)
 	case ledger.RefuseSession:
 		l.refused(e)
+	case ledger.Permit:
+		if out := l.to(e.Worker, e.Session); out != nil {
+			out.Permits = append(out.Permits, &pb.Permits{Job: uint64(e.Job), Calls: uint32(e.Calls)})
+		}
+	case ledger.StageEnded:
+		l.stageEnded(e)
 	case ledger.DrainWorker:
 		l.drainWorker(e)
 	case ledger.WorkerChanged:

@@ -148,6 +148,13 @@ type (
 		// Unsent: the credit is that of grants that were revoked before they were sent.
 		Unsent bool
 	}
+	// PermitsAsked: calls on a worker wait for their job's rate.
+	PermitsAsked struct {
+		Worker  plan.WorkerID
+		Session plan.SessionID
+		Job     plan.JobID
+		Calls   int
+	}
 	// OutcomesReported: a worker reported how attempts ended.
 	OutcomesReported struct {
 		Worker   plan.WorkerID

@@ -68,6 +68,9 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 		return why.Reason{Kind: why.Limit, N: t.work.job.leases}
 	}
 	if demand := w.Demand(); demand != workers.NoDemand { // this includes a quarantined worker on trial
+		if r := l.lacksRoom(t.work, w); r.Kind != why.Nothing {
+			return r
+		}
 		mayWait := demand != workers.Ahead || t.short(w) && !l.loads[w].stalled
 		if !mayWait || l.isolating(w) != nil {
 			return why.Reason{Kind: why.Busy}
@@ -76,6 +79,9 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	}
 	switch w.State() {
 	case pb.WorkerState_WORKER_STATE_READY:
+		if r := l.lacksRoom(t.work, w); r.Kind == why.GPUsTaken {
+			return r
+		}
 		return why.Reason{Kind: why.Busy}
 	case pb.WorkerState_WORKER_STATE_CORDONED:
 		return why.Reason{Kind: why.Cordoned}

@@ -39,6 +39,10 @@ func (h *harness) format(o ledger.Order) string {
 			return fmt.Sprintf("refuse %s of %s: %s", h.fence(o.Fence), o.Worker, o.Refused)
 		}
 		return fmt.Sprintf("acknowledge %s of %s", h.fence(o.Fence), o.Worker)
+	case ledger.Permit:
+		return fmt.Sprintf("permit %d calls of job %d on %s", o.Calls, o.Job, o.Worker)
+	case ledger.StageEnded:
+		return fmt.Sprintf("end the processes of stage %d of job %d", o.Stage, o.Job)
 	case ledger.DrainWorker:
 		return fmt.Sprintf("drain %s within %v", o.Worker, o.Within)
 	case ledger.Pack:
@@ -103,6 +107,9 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	}
 	if limit := x.Timeout.AsDuration(); limit > 0 && (x.Kind != plan.KindPlan || limit != ledger.DefaultConfig().PlanTime) {
 		s += fmt.Sprintf(" within %v", limit)
+	}
+	if x.Gpus != 0 {
+		s += fmt.Sprintf(" on GPUs %#b", x.Gpus)
 	}
 	if x.Slots != 1 {
 		s += fmt.Sprintf(", %d slots", x.Slots)

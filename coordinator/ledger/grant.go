@@ -20,6 +20,8 @@ type workerLoad struct {
 	pools       []*pool   // that the worker is a member of
 	due         plan.Time // the time of its next timer
 	reservation reservation
+	awaited     awaited
+	idle        []idleProcess // the oldest first
 	// stalled: the worker gets no lease ahead until it has a free slot again.
 	stalled bool
 }
@@ -73,12 +75,13 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 	if w.Demand() == workers.NoDemand {
 		return false
 	}
+	l.loads[w].awaited = awaited{}
 	var whole *task // a batch that needs the whole worker; other batches of its priority go first
 	for j := range l.turns(w) {
 		if whole != nil && j.Settings.Priority < whole.work.job.Settings.Priority {
 			break
 		}
-		switch t, busy := l.choose(j.work, w); {
+		switch t, busy := l.chooseWarm(j.work, w); {
 		case t != nil && t.wantsAll() && l.loads[w].reservation.yields(l.now):
 			whole = cmp.Or(whole, t)
 		case t != nil:
@@ -86,6 +89,8 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 			return true
 		case busy:
 			return false
+		default:
+			l.await(j.work, w)
 		}
 	}
 	if whole != nil {
@@ -144,7 +149,7 @@ func (l *Ledger) takesFreeSlots(t *task) bool {
 
 // grant leases a batch to a worker that has credit.
 func (l *Ledger) grant(t *task, w *workers.Worker) {
-	k, slots := t.work, 1
+	k, slots := t.work, t.work.slotsOn(w)
 	if t.wantsAll() || l.takesFreeSlots(t) {
 		slots = w.Free()
 		if u := k.job.user; u.quota > 0 && !t.wantsAll() {
@@ -168,7 +173,10 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	if j := k.job; j.Settings.Replaces != 0 && j.Checkpoint() == nil {
 		k.basis = l.state.Facts // the lease depends on the replaced job's plan or latest checkpoint
 	}
+	gpus := l.freeGPUs(k, w)
 	x := l.assign(t, w, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, Basis: k.basis}, slots)
+	x.gpus = gpus
+	l.takeProcess(x)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
 	if k.commits() || t.runsOnce() { // neither can be undone
 		g.After = k.basis // its effects are visible outside
@@ -269,7 +277,7 @@ func (l *Ledger) describe(x *lease) *pb.Lease {
 	k, j := t.work, t.work.job
 	d := &pb.Lease{
 		Fence: x.fence.Proto(), Kind: t.kind, Range: t.rangeOf().Proto(), Batch: t.number, Attempt: t.tries,
-		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), MayRestart: t.mayRestart(),
+		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), Gpus: uint64(x.gpus), MayRestart: t.mayRestart(),
 		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall,
 	}
 	if bad, may := uint64(j.badRecords()), j.maxBad(nil); bad < may {

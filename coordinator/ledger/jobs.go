@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/needs"
 )
 
 // job is the leader's volatile state of a live job.
@@ -37,6 +38,7 @@ type job struct {
 	waitingSince plan.Time // when it was last queued or got a lease
 
 	reserved *workers.Worker // runs empty for a batch that needs a whole worker
+	rate     rate
 
 	arriving   plan.Time // when its client last uploaded
 	runnableAt plan.Time // when a worker last ran it, or could have
@@ -48,6 +50,7 @@ type work struct {
 	stage      int
 	kind       plan.Kind
 	pool       *pool
+	needs      needs.Sum // of each lease
 	durable    *state.Stage
 	plan       *pb.StagePlan // nil for planning
 	layout     *cut.Layout   // of a stage whose positions locate records
@@ -93,6 +96,8 @@ type lease struct {
 	worker     *workers.Worker
 	granted    plan.Time
 	slots      int
+	gpus       needs.Devices
+	sliceEnd   plan.Time     // of its warm process; 0 for a new process
 	cost       int64         // the estimate charged to its job, in nanoseconds
 	limit      time.Duration // its time limit; 0 for none
 	callFor    time.Duration // see Lease.call_for
@@ -113,6 +118,7 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	if w := sj.Settings.Weight; w > 0 {
 		j.weight = max(int64(w*1000), 1)
 	}
+	j.rate.interval = needs.Interval(sj.Settings.Limits.GetRate())
 	j.share = l.shareFor(j)
 	j.user = j.share.user
 	j.user.jobs++
@@ -153,6 +159,7 @@ func (l *Ledger) beginWork(j *job) {
 		k.reads = plan.Reads(j.Plan, stage) // only to pack them
 	default:
 		l.measureInputs(k)
+		k.needs = needs.Of(k.plan)
 	}
 	if k.scans() {
 		k.layout = cut.New(j.Plan, k.plan)
@@ -190,6 +197,7 @@ func (l *Ledger) beginWork(j *job) {
 
 // endWork releases what the job's current stage holds in the ledger.
 func (l *Ledger) endWork(j *job) {
+	l.endProcesses(j.work)
 	l.releasePool(j.work.pool)
 	delete(l.excluding, j.ID)
 }

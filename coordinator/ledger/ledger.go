@@ -93,7 +93,9 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 			l.packRest(j)
 			l.countEnded(j, 1)
 		} else {
-			l.withhold(l.startJob(j))
+			live := l.startJob(j)
+			live.rate.inherit(at)
+			l.withhold(live)
 		}
 	}
 	if len(l.awaited) > 0 {
@@ -216,6 +218,8 @@ func (l *Ledger) handle(e Event) {
 		l.heartbeat(e)
 	case CreditGranted:
 		l.creditGranted(e)
+	case PermitsAsked:
+		l.permitsAsked(e)
 	case OutcomesReported:
 		l.outcomesReported(e)
 	case WorkerDraining:

@@ -21,7 +21,7 @@ func (k *work) runsOnce() bool {
 // runsUsersCode reports whether the stage's batches run a program or a function.
 func (k *work) runsUsersCode() bool {
 	usersCode := func(name string) bool {
-		return strings.HasPrefix(name, program) || strings.HasPrefix(name, "function:")
+		return strings.HasPrefix(name, program) || strings.HasPrefix(name, "function:") || strings.HasPrefix(name, "python:")
 	}
 	return k.kind == plan.KindProcess && slices.ContainsFunc(k.plan.Requires, usersCode)
 }

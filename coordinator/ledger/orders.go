@@ -58,6 +58,13 @@ type (
 		Fence   plan.Fence
 		Refused string
 	}
+	// Permit lets a worker start calls of a job now.
+	Permit struct {
+		Worker  plan.WorkerID
+		Session plan.SessionID
+		Job     plan.JobID
+		Calls   int
+	}
 	// DrainWorker asks a worker to finish its running leases within a time, and leave.
 	DrainWorker struct {
 		Worker  plan.WorkerID
@@ -115,6 +122,11 @@ type (
 	}
 	// DropObjects deletes single objects.
 	DropObjects struct{ Objects []string }
+	// StageEnded announces that a job has left a stage with warm processes. Workers end them.
+	StageEnded struct {
+		Job   plan.JobID
+		Stage int
+	}
 	// JobEnded announces a job's end. Workers can free what they keep for it.
 	JobEnded struct {
 		Job   plan.JobID

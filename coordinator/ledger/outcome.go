@@ -60,6 +60,7 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 	case plan.Succeeded(o.Class) && o.Stop != nil:
 		l.batchStopped(x, w, o)
 	case plan.Succeeded(o.Class):
+		l.keepProcess(x, o.Loading.AsDuration())
 		l.batchDone(x, w, o)
 	case x != nil:
 		l.batchFailed(x, o)

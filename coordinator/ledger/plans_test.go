@@ -51,6 +51,12 @@ func makePlan(a args) *pb.Plan {
 			n, _ := strconv.ParseInt(prefix, 10, 64)
 			s.PrefixLimit = &n
 		}
+		if i == 0 && (a.has("warm") || a.num("gpus")+a.num("cpus") > 0) {
+			s.Steps = []*pb.Step{{
+				Processor: &pb.Step_Command{Command: &pb.CommandStep{Options: &pb.CommandOptions{Warm: a.has("warm")}}},
+				Needs:     &pb.Needs{Cpus: uint32(a.num("cpus")), MilliGpus: uint32(a.num("gpus")), Labels: labels(a.list("labels"))},
+			}}
+		}
 		made.Stages = append(made.Stages, s)
 	}
 	return made

@@ -9,15 +9,17 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/needs"
 )
 
-// pool is the set of workers that have certain labels and processors. Stages with the same
+// pool is the set of workers that have certain labels, GPUs and processors. Stages with the same
 // requirements share a pool, and a worker looks only at the queues of its own pools.
 type pool struct {
 	key        string
 	labels     map[string]string
 	labelKeys  []string // sorted
 	processors []string
+	needs      needs.Sum
 	members    []*workers.Worker // in no order
 	queues     []*queue          // non-empty ones, in no order
 	stages     int               // how many stages use the pool
@@ -39,6 +41,9 @@ func (p *pool) missing(w *workers.Worker) why.Reason {
 			return why.Reason{Kind: why.LacksLabel, Name: key + "=" + p.labels[key]}
 		}
 	}
+	if n := p.needs.GPUs.Devices(); w.GPUs < n {
+		return why.Reason{Kind: why.LacksGPUs, Name: why.Count(n, "GPU", "GPUs")}
+	}
 	for _, want := range p.processors {
 		if !slices.Contains(w.Processors, want) && !(strings.HasPrefix(want, program) && slices.Contains(w.Processors, anyProgram)) {
 			return why.Reason{Kind: why.LacksProcessor, Name: want}
@@ -49,14 +54,14 @@ func (p *pool) missing(w *workers.Worker) why.Reason {
 
 // acquirePool returns the pool for a stage, and creates it if necessary.
 func (l *Ledger) acquirePool(k *work) *pool {
-	labels, processors := k.job.Settings.Labels, k.job.Settings.Requires
+	labels, processors := needs.Union(k.needs.Labels, k.job.Settings.Labels), k.job.Settings.Requires
 	if k.plan != nil {
 		processors = k.plan.Requires
 	}
-	key := fmt.Sprintf("%q%q", labels, processors)
+	key := fmt.Sprintf("%q%q%d %d", labels, processors, k.needs.CPUs, k.needs.GPUs)
 	p := l.pools[key]
 	if p == nil {
-		p = &pool{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors}
+		p = &pool{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors, needs: k.needs}
 		l.pools[key] = p
 		for w, h := range l.loads {
 			p.admit(w, h)
@@ -100,7 +105,7 @@ func (l *Ledger) leavePools(w *workers.Worker) {
 	for _, p := range h.pools {
 		p.members = without(p.members, w)
 	}
-	h.pools = nil
+	h.pools, h.idle = nil, nil
 }
 
 // slotsFor counts the batches of a stage that could run at once. The result is at least 1.
@@ -113,7 +118,7 @@ func (l *Ledger) slotsFor(k *work) int {
 		p.slots, p.slotsAt = 0, l.fleet.Version
 		for _, w := range p.members {
 			if w.Ready() {
-				p.slots += w.Slots
+				p.slots += p.leasesAtOnce(w)
 			}
 		}
 	}
@@ -121,7 +126,7 @@ func (l *Ledger) slotsFor(k *work) int {
 	for i := range k.excluded {
 		x := &k.excluded[i]
 		if w := l.fleet.Get(x.worker); w != nil && w.Ready() && x.applies(w, l.now) {
-			slots -= w.Slots
+			slots -= p.leasesAtOnce(w)
 		}
 	}
 	if limit := k.concurrency(); limit > 0 {

@@ -85,7 +85,7 @@ func (l *Ledger) compareVictims(a, b *lease) int {
 func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 	needsSlot := func(j *job) bool {
 		t := l.next(j.work)
-		return t != nil && l.fit(t, w).Kind == why.Busy
+		return t != nil && slices.Contains([]why.Kind{why.Busy, why.FewSlots}, l.fit(t, w).Kind)
 	}
 	return slices.ContainsFunc(s.queues, func(q *queue) bool {
 		return q.pool.missing(w).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)

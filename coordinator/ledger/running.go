@@ -20,7 +20,7 @@ func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
 		x := leases[i]
 		t := x.task
 		list[i] = why.Lease{
-			Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries,
+			Fence: x.fence, Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries,
 			Age: max(at, l.now).Sub(x.granted), Usual: t.estimate(x.worker), Left: l.timeLeft(x), Waits: x.waits(), Read: x.read,
 		}
 		if t.kind == plan.KindProcess && t.work.scans() {

@@ -324,6 +324,8 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "credit":
 		n, _ := strconv.Atoi(a.positional[1])
 		return ledger.CreditGranted{Worker: w, Session: s, Leases: n, Ahead: a.time("ahead")}
+	case "permits":
+		return ledger.PermitsAsked{Worker: w, Session: s, Job: plan.JobID(a.num("job")), Calls: int(a.num("calls"))}
 	case "beat":
 		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed}
 		for _, name := range a.list("runs") {
@@ -369,7 +371,7 @@ func (h *harness) submitted(a args) ledger.Event {
 			User: a.named["user"], Once: a.has("once"), Speculate: speculate(a.has("race"), a.has("no-race")), KeepFor: plan.Limit(a.time("for")),
 			Limits: &pb.Limits{
 				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
-				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")),
+				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: a.named["rate"],
 			},
 			Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
 			Replaces: uint64(a.num("replaces")), Writer: uint64(a.num("replaces")),
@@ -386,14 +388,14 @@ func (h *harness) attached(a args) ledger.Event {
 	}
 	e := ledger.WorkerAttached{Hello: workers.Hello{
 		Worker: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
-		Labels: labels(a.list("labels")), Processors: a.list("processors"),
+		Labels: labels(a.list("labels")), Processors: a.list("processors"), GPUs: int(a.num("gpus")),
 		Supervisor: uint64(a.num("supervisor")),
 		Crash:      workers.Crash{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", Deliberate: a.named["fatal"] != ""},
 	}}
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.list(state) {
 			x := h.lease(name)
-			e.Leases = append(e.Leases, &pb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Started: state == "runs"})
+			e.Leases = append(e.Leases, &pb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Gpus: x.Gpus, Started: state == "runs"})
 		}
 	}
 	for _, verb := range []string{"done", "fatal"} {
@@ -446,6 +448,7 @@ func (h *harness) outcome(a args, lease string) *pb.Outcome {
 		o.Plan, o.Counters = makePlan(a), nil
 	}
 	o.Last = a.has("last")
+	o.Loading = plan.Limit(a.time("loading"))
 	if value := a.named["letters"]; value != "" {
 		o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(value)}
 		if strings.HasPrefix(value, "/") {

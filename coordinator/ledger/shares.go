@@ -147,7 +147,7 @@ func (l *Ledger) hasDemand() bool {
 func (s *share) clockFor(j *job) float64 {
 	clock := s.clock
 	for _, q := range s.queues {
-		if len(q.pool.labels) > 0 && maps.Equal(q.pool.labels, j.Settings.Labels) {
+		if len(q.pool.labels) > 0 && maps.Equal(q.pool.labels, j.work.pool.labels) {
 			clock = min(clock, q.list[0].virtualTime)
 		}
 	}

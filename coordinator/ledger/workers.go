@@ -7,6 +7,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/needs"
 )
 
 // workerAttached accepts a worker's session, with its leases and outcomes.
@@ -103,7 +104,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
 	}
-	if h.Slots > 1 && !l.spreads(t) && !t.isolated { // the log doesn't say which batches need all of the memory
+	if int(h.Slots) > k.needs.Slots(w.Slots) && !l.spreads(t) && !t.isolated { // the log doesn't say which batches need all of the memory
 		t.slots = allSlots
 	}
 	slots := int(min(max(h.Slots, 1), uint32(w.Slots)))
@@ -111,6 +112,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 		slots = 0
 	}
 	x := l.assign(t, w, fence, slots)
+	x.gpus = needs.Devices(h.Gpus) & allGPUs(w)
 	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
 	return true
 }

@@ -11,7 +11,7 @@ import (
 
 // count returns the number of items in a message.
 func count(m *pb.SessionResponse) int {
-	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs)
+	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
 	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning != "" {
 		n++
 	}
@@ -41,6 +41,8 @@ func join(m, later *pb.SessionResponse) {
 	m.Grants = append(m.Grants, later.Grants...)
 	m.Acks = append(m.Acks, later.Acks...)
 	m.Revokes = append(m.Revokes, later.Revokes...)
+	m.Permits = append(m.Permits, later.Permits...)
+	m.EndedStages = append(m.EndedStages, later.EndedStages...)
 	m.StoppedJobs = append(m.StoppedJobs, later.StoppedJobs...)
 	m.EndedJobs = append(m.EndedJobs, later.EndedJobs...)
 }
@@ -58,6 +60,8 @@ func split(m *pb.SessionResponse, room int) (first *pb.SessionResponse) {
 	first = &pb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
 	first.Warning, m.Warning = m.Warning, ""
+	first.Permits, m.Permits = m.Permits, nil
+	first.EndedStages, m.EndedStages = m.EndedStages, nil
 	first.Acks, m.Acks = cut(&room, m.Acks, ackSize)
 	first.StoppedJobs, m.StoppedJobs = cut(&room, m.StoppedJobs, jobSize) // before the grants of a retry
 	first.Jobs, m.Jobs = cut(&room, m.Jobs, contextSize)

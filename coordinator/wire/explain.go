@@ -42,9 +42,10 @@ func WithoutSecrets(p *pb.Plan) *pb.Plan {
 	p = proto.CloneOf(p)
 	_ = protorange.Range(p.ProtoReflect(), func(path protopath.Values) error { // only this function could fail
 		if m, ok := path.Index(-1).Value.Interface().(protoreflect.Message); ok {
-			options, _ := m.Interface().(*pb.CommandOptions)
-			for name := range options.GetEnv() {
-				options.Env[name] = "(hidden)"
+			if options, ok := m.Interface().(interface{ GetEnv() map[string]string }); ok {
+				for name := range options.GetEnv() {
+					options.GetEnv()[name] = "(hidden)"
+				}
 			}
 		}
 		return nil

@@ -17,6 +17,7 @@ func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 		SessionOpinion: v.Session,
 		GossipOpinion:  v.Opinion(),
 		Slots:          uint32(v.Slots),
+		Gpus:           uint32(v.GPUs),
 		Running:        uint32(v.Running),
 		Waiting:        uint32(v.Waiting),
 		MemoryBytes:    v.Memory,

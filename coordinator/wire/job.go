@@ -165,7 +165,7 @@ func planRequires(spec *pb.JobSpec) []string {
 		case *pb.Stage_Command:
 			requires = append(requires, "command:"+program(s))
 		case *pb.Stage_Python:
-			requires = append(requires, "command:"+api.PythonInterpreter(s.GetPythonOptions()))
+			requires = append(requires, api.PythonProcessor(s.GetPythonOptions()))
 		}
 	}
 	slices.Sort(requires)

@@ -36,6 +36,7 @@ func Attached(a *pb.Attach) ledger.WorkerAttached {
 		Session:     plan.SessionID(a.GetSession()),
 		Incarnation: a.GetIncarnation(),
 		Slots:       int(a.GetSlots()),
+		GPUs:        int(a.GetGpus()),
 		Memory:      a.GetMemoryBytes(),
 		Labels:      a.GetLabels(),
 		Processors:  a.GetProcessors(),
@@ -75,6 +76,9 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) 
 		events = append(events, ledger.CreditGranted{
 			Worker: worker, Session: session, Leases: int(min(c.GetLeases(), maxCredit)), Ahead: max(c.GetAhead().AsDuration(), 0),
 		})
+	}
+	for _, p := range r.GetPermits()[:min(len(r.GetPermits()), maxCredit)] {
+		events = append(events, ledger.PermitsAsked{Worker: worker, Session: session, Job: plan.JobID(p.GetJob()), Calls: int(max(p.GetCalls(), 1))})
 	}
 	return events
 }

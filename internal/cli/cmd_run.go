@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -100,10 +101,14 @@ func (a *app) runCommand() *cobra.Command {
 }
 
 // runOptions are the flags that are specific to `millrace run`.
-type runOptions struct{ runner.Local }
+type runOptions struct {
+	runner.Local
+	gpuDevices string
+}
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
 	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
+	addGPUFlag(f, &o.gpuDevices)
 	f.StringVar(&o.Store, "store", "", "save progress in this `folder` or bucket URL, so the same command continues after a failure or an interruption")
 	f.StringVar(&o.Key, "key", "", "identify the job in --store by this `text` instead of by its settings and files")
 	return o
@@ -118,7 +123,10 @@ func addResourceFlags(cmd *cobra.Command) *runOptions {
 }
 
 // finish fills in the defaults that depend on the machine.
-func (o *runOptions) finish() error {
+func (o *runOptions) finish() (err error) {
+	if o.GPUs, err = gpu.Find(o.gpuDevices); err != nil {
+		return &exitError{statusUsage, err}
+	}
 	o.Slots = cmp.Or(o.Slots, runtime.GOMAXPROCS(0))
 	if o.MemoryBytes == 0 {
 		o.MemoryBytes = embedded.DefaultMemory()

@@ -69,7 +69,7 @@ func submitGroups() []flagGroup {
 		groups = append(groups, group)
 	}
 	return append(groups,
-		flagGroup{"Share the cluster", []string{"label", "priority", "weight", "finish-by", "user"}},
+		flagGroup{"Share the cluster", []string{"label", "python-env", "priority", "weight", "finish-by", "user"}},
 		flagGroup{"Connect to the cluster", clientFlags})
 }
 

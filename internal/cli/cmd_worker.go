@@ -53,12 +53,12 @@ const workerExample = `  # Join a coordinator on this machine
   millrace worker --slots 4 --data-root . --allow-command wc --allow-command jq
 
   # Add a label that jobs can require
-  millrace worker --label gpu=yes --data-root /data`
+  millrace worker --label disk=ssd --data-root /data`
 
 var workerGroups = []flagGroup{
 	{"Join a cluster", []string{"join", "token", "name", "label", "zone"}},
-	{"Give jobs access", []string{"data-root", "allow-command", "allow-connect", "allow-env", "allow-read", "sandbox"}},
-	{"Limit resources", []string{"slots", "max-memory", "temp-dir", "temp-bytes"}},
+	{"Give jobs access", []string{"data-root", "allow-command", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox"}},
+	{"Limit resources", []string{"slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir"}},
 	{"Addresses", []string{"gossip", "advertise", "gossip-profile"}},
 	{"Security", securityFlags},
 	{"Monitoring", monitoringFlags},
@@ -96,14 +96,17 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
 	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
 	f.Count(&c.Slots, "slots", "all cores", 1, "run this many batches at once")
+	addGPUFlag(f, &c.GPUDevices)
 	f.Bytes(&c.MemoryBytes, "max-memory", "70% of free memory", 64<<20, "the memory limit for batches")
 	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
 	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for queries that don't fit in memory")
+	f.Text(&c.Programs.Cache, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")
 	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder; FOLDER:ro for reading only")
 	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
 	f.List(&c.AllowConnect, "allow-connect", "address", "", "let streams connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; * for all")
 	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
 	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")
+	f.Pairs(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter", checkPythonEnv)
 	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
 	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "the address for gossip")
 	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
@@ -111,6 +114,18 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	addMonitoringFlags(f, &c.Watch)
 	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long a drain waits for running batches")
 	return c
+}
+
+func addGPUFlag(f settings.Flags, list *string) {
+	f.Text(list, "gpu-devices", "list", "CUDA_VISIBLE_DEVICES, or all", "the GPUs for stages with --gpus, such as 0,1, or none")
+}
+
+// checkPythonEnv rejects a --python-env that has no path, or that no job could name.
+func checkPythonEnv(name, path string) error {
+	if len(name) > api.MaxLabelBytes || path == "" {
+		return fmt.Errorf("%s=%s: give a name of at most %d bytes, and a path", name, path, api.MaxLabelBytes)
+	}
+	return nil
 }
 
 // checkLabel rejects a --label whose name or value is longer than api.MaxLabelBytes.
@@ -138,6 +153,9 @@ func (a *app) workerConfig(c *server.Config) error {
 			return failed(err)
 		}
 		c.DataRoots[i] = absolute + root[len(folder):]
+	}
+	if cache, err := os.UserCacheDir(); err == nil {
+		c.Programs.Cache = cmp.Or(c.Programs.Cache, filepath.Join(cache, "millrace", "programs"))
 	}
 	if a.configFile != "" {
 		c.Programs.Secrets = []string{a.configFile}

@@ -34,7 +34,7 @@ var runGroups = []flagGroup{
 	{"Run a program (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
 	{"Call a Python function (--python)", []string{"python-arg", "threads", "python-batches", "size", "python-format", "python-interpreter"}},
 	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},
-	{"Tune resources and batch sizes (automatic by default)", []string{"slots", "max-memory", "concurrency",
+	{"Tune resources and batch sizes (automatic by default)", []string{"slots", "cpus", "gpus", "gpu-devices", "rate", "max-memory", "concurrency",
 		"batches", "batch-records", "batch-bytes", "batch-files", "partitions", "speculate", "delay"}},
 	{"Set the CSV dialect (detected by default)", []string{"csv-delimiter", "csv-header", "csv-skip", "csv-quote", "csv-escape", "csv-comment",
 		"csv-null", "csv-null-padding", "csv-decimal", "csv-thousands", "csv-date-format", "csv-timestamp-format", "csv-strict"}},

@@ -64,6 +64,8 @@ type Config struct {
 	// Resumable splits a query into several batches even if one batch would be faster. An interrupted run
 	// can then keep its finished batches.
 	Resumable bool
+	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
+	GPUs []string
 	// Labels are the worker's labels. They should include every label that the job requires.
 	Labels map[string]string
 	// Console is the standard input and output of streaming jobs. It may be nil.
@@ -190,7 +192,7 @@ func (c *Cluster) join(config Config, alone bool) error {
 	c.Client = api.NewClient(forClient)
 	worker, err := agent.New(agent.Config{
 		Alone: alone, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
-		Name: "embedded", Slots: config.Slots, Cores: config.Cores,
+		Name: "embedded", Slots: config.Slots, GPUs: config.GPUs, Cores: config.Cores,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console, ProgramOutput: config.ProgramOutput, Force: config.Force,

@@ -24,6 +24,8 @@ import (
 type Local struct {
 	// Slots is how many batches run at once.
 	Slots int
+	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
+	GPUs []string
 	// AddSlots allows more slots for programs and functions, if the job's concurrency needs them.
 	AddSlots bool
 	// MemoryBytes limits the memory of all running batches together.
@@ -54,7 +56,8 @@ type Local struct {
 func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	r := newRun(nil, spec, o)
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
-	err := checkLocal(spec, local.Functions)
+	dropStageLabels(spec)
+	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, len(local.GPUs)))
 	if err == nil {
 		err = temp.With(func(folder string) error { return r.runEmbedded(ctx, local, folder) })
 	}
@@ -92,11 +95,11 @@ func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err 
 		return err
 	}
 	config := embedded.Config{
-		Slots: local.Slots, MemoryBytes: local.MemoryBytes, Folder: folder, Labels: r.spec.GetLabels(),
+		Slots: local.Slots, MemoryBytes: local.MemoryBytes, Folder: folder, Labels: r.spec.GetLabels(), GPUs: local.GPUs,
 		Functions: local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.Store != "",
 		WarmSQL: slices.ContainsFunc(api.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 	}
-	if slots := r.slots(local); slots > local.Slots {
+	if slots := max(r.slots(local), slotsForNeeds(r.spec, local)); slots > local.Slots {
 		config.Slots, config.Cores, r.summary.Local.Slots = slots, local.Slots, int32(slots)
 	}
 	var stored *storedRun

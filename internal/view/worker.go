@@ -17,18 +17,14 @@ import (
 func WorkerTable(workers []*pb.Worker) *Table {
 	t := &Table{Columns: []Column{
 		{Title: "NAME"}, {Title: "STATE"}, {Title: "SESSION", Optional: 2}, {Title: "GOSSIP", Optional: 2},
-		{Title: "SLOTS", Right: true}, {Title: "RUNNING", Right: true, Optional: 2}, {Title: "WAITING", Right: true, Optional: 5},
+		{Title: "SLOTS", Right: true}, {Title: "GPUS", Right: true, Optional: 3}, {Title: "RUNNING", Right: true, Optional: 2}, {Title: "WAITING", Right: true, Optional: 5},
 		{Title: "DONE", Right: true, Optional: 4}, {Title: "FAILED", Right: true, Optional: 4},
 		{Title: "CRASHES", Right: true, Optional: 3}, {Title: "ZONE", Optional: 6}, {Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
 	}}
 	for _, w := range workers {
-		crashes := "" // the column is shown only if a worker has crashed
-		if w.GetCrashes() > 0 {
-			crashes = number(w.GetCrashes())
-		}
 		t.Add(w.GetName(), api.ShortName(w.GetState()), opinion(w.GetSessionOpinion()), opinion(w.GetGossipOpinion()),
-			number(w.GetSlots()), number(w.GetRunning()), number(w.GetWaiting()),
-			Grouped(w.GetDone()), Grouped(w.GetFailed()), crashes,
+			number(w.GetSlots()), unlessZero(w.GetGpus()), number(w.GetRunning()), number(w.GetWaiting()),
+			Grouped(w.GetDone()), Grouped(w.GetFailed()), unlessZero(w.GetCrashes()),
 			w.GetZone(), Labels(w.GetLabels()), w.GetVersion(), w.GetReason())
 	}
 	return t
@@ -40,6 +36,14 @@ func WorkerTable(workers []*pb.Worker) *Table {
 func opinion(o protoreflect.Enum) string { return cmp.Or(api.ShortName(o), "none") }
 
 func number(n uint32) string { return strconv.FormatUint(uint64(n), 10) }
+
+// unlessZero formats a number for a column that is shown only if a worker has a value.
+func unlessZero(n uint32) string {
+	if n == 0 {
+		return ""
+	}
+	return number(n)
+}
 
 // Labels formats labels, sorted by name: disk=ssd,gpu=yes.
 func Labels(labels map[string]string) string {

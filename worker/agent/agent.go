@@ -18,6 +18,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/pool"
+	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/store"
@@ -47,6 +49,9 @@ type Agent struct {
 	engine  *sql.Engine
 	derived derive.Memo // recently planned queries
 	box     *box.Box    // the sandbox for programs; nil if they run as the worker's user
+
+	processes *pool.Pool
+	pythons   map[string]python.Environment // by name
 
 	link    *link                // nil before the first connection
 	lost    lost                 // why the last session ended
@@ -105,6 +110,7 @@ func New(config Config) (*Agent, error) {
 		return nil, errors.Join(err, folder.Close())
 	}
 	a.makeRunner()
+	a.runner.Permit = a.permit
 	return a, nil
 }
 

@@ -47,6 +47,7 @@ func (a *Agent) runSlot() {
 func (a *Agent) attempt(r *running) {
 	defer r.cancel(nil)
 	r.awaitEnds(r.ctx)
+	a.processes.EndStale(r.lease.GetRange().GetJob(), time.Now())
 	ctx, stop := withTimeout(r.ctx, r.lease)
 	defer stop()
 	ctx, traced := a.trace(ctx, r)

@@ -36,6 +36,8 @@ type Config struct {
 	Name string
 	// Slots is how many batches run at once, 1 to session.MaxSlots.
 	Slots int
+	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
+	GPUs []string
 	// Cores is the number of threads and of shares of the memory. Default: Slots.
 	Cores int
 	// MemoryBytes limits the memory of all running batches together.
@@ -66,6 +68,8 @@ type Config struct {
 	AllowCommands command.Allowed
 	// Programs configures their sandbox. If it is nil, they run with all rights of the worker's user.
 	Programs *box.Config
+	// PythonEnvs has the folder or the interpreter of each Python environment that jobs may use, by name.
+	PythonEnvs map[string]string
 	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
 	DrainWithin time.Duration
 	// Functions are the Go functions in the binary; may be nil.

@@ -81,13 +81,13 @@ func (a *Agent) encodeAttach(attach *session.Attach) *pb.Attach {
 	c := &a.config
 	return &pb.Attach{
 		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: api.Protocol, Version: c.Version,
-		Slots: uint32(c.Slots), MemoryBytes: c.MemoryBytes, Labels: c.Labels, Zone: c.Zone,
+		Slots: uint32(c.Slots), Gpus: uint32(len(c.GPUs)), MemoryBytes: c.MemoryBytes, Labels: c.Labels, Zone: c.Zone,
 		Processors: a.processors(), DataRoots: c.Roots.Folders(), Jobs: a.jobs(),
 		ReadsPrivateStore: a.private.readable.Load(),
 		Leases: mapped(attach.Leases, func(held session.Held) *pb.HeldLease {
 			lease := held.Lease.Work.(*running).lease
 			return &pb.HeldLease{
-				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(),
+				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Gpus: lease.GetGpus(),
 				Slots: uint32(held.Lease.Slots), Started: held.Started, Guest: held.Lease.Guest,
 			}
 		}),

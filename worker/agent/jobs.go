@@ -14,6 +14,7 @@ type knownJob struct {
 	inputs   []*pb.Output     // of the latest grant
 	tables   []*pb.Outputs
 	overflow *pb.Overflow
+	permits  permits
 }
 
 // learn keeps a context for the grants that follow it.

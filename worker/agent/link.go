@@ -127,7 +127,7 @@ func (l *link) take() *pb.SessionRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	next := l.unsent
-	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil && !next.Drain && len(next.Outcomes) == 0 {
+	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil && !next.Drain && len(next.Outcomes)+len(next.Permits) == 0 {
 		return nil
 	}
 	l.unsent = &pb.SessionRequest{}
@@ -180,6 +180,10 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *pb.SessionResponse)
 		a.release(job)
 	}
 	a.step(session.Received{Session: l.number, Response: a.decode(r)})
+	a.receivePermits(r)
+	for _, ended := range r.GetEndedStages() {
+		a.workers.Go(func() { a.runner.EndStage(ended.GetJob(), ended.GetStage()) })
+	}
 	for _, job := range r.GetEndedJobs() {
 		a.end(job)
 	}

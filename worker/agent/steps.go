@@ -3,6 +3,7 @@ package agent
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/millrace/millrace/api"
@@ -11,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/pool"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
@@ -30,6 +31,7 @@ func (a *Agent) makeRunner() {
 	if c.WarmSQL {
 		a.engine.Warm()
 	}
+	a.processes = pool.New(c.Slots, c.GPUs)
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp,
 		Roots: c.Roots, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
@@ -43,7 +45,10 @@ func (a *Agent) makeRunner() {
 
 // openSandbox opens the sandbox for programs, if the worker runs any.
 func (a *Agent) openSandbox() (err error) {
-	if a.config.Programs == nil || len(a.config.AllowCommands) == 0 {
+	if err := a.findPythons(); err != nil {
+		return err
+	}
+	if a.config.Programs == nil || len(a.config.AllowCommands)+len(a.pythons) == 0 {
 		return nil
 	}
 	c := *a.config.Programs
@@ -52,6 +57,11 @@ func (a *Agent) openSandbox() (err error) {
 			return fmt.Errorf("--allow-read: %w", err)
 		}
 	}
+	if err := a.config.Roots.CheckUnwritable(c.Cache); c.Cache != "" && err != nil {
+		a.log.Warn(box.NoCache, "reason", err)
+		c.Cache = ""
+	}
+	c.Programs = a.programPaths()
 	c.Roots, c.ReadOnly, c.Temp, c.Logger = a.config.Roots.Folders(), a.config.Roots.ReadOnly(), a.temp.Path(), a.log
 	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
 		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
@@ -73,6 +83,9 @@ func (a *Agent) processors() []string {
 	for _, name := range a.config.Functions.Names() {
 		list = append(list, "function:"+name)
 	}
+	for _, name := range slices.Sorted(maps.Keys(a.pythons)) {
+		list = append(list, "python:"+name, "python:"+name+"="+a.pythons[name].Version)
+	}
 	return list
 }
 
@@ -90,15 +103,9 @@ func (a *Agent) makeProcessor(job *pb.JobContext, step *pb.Step) (processor.Step
 	case *pb.Step_Sql:
 		return a.query(a.engine, job, p.Sql)
 	case *pb.Step_Command:
-		if err := a.config.AllowCommands.Check(p.Command, slices.ContainsFunc(job.GetUploads(), (*pb.Upload).GetProgram), a.box); err != nil {
-			return nil, err
-		}
-		return command.New(p.Command, a.box), nil
+		return a.makeCommand(job, step)
 	case *pb.Step_Python:
-		if err := a.config.AllowCommands.Check(python.Command(p.Python), false, a.box); err != nil {
-			return nil, err
-		}
-		return python.New(p.Python, a.box), nil
+		return a.makePython(job, step)
 	case *pb.Step_Unite:
 		return processor.StepFunc(python.Unite), nil
 	case *pb.Step_Function:

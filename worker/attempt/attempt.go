@@ -74,6 +74,8 @@ type Config struct {
 	Uploads *uploads.Uploads
 	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.
 	Verify func(context.Context, *pb.Lease, *pb.JobContext) error
+	// Permit waits until a job's rate allows one more call; nil ignores rates.
+	Permit func(ctx context.Context, job uint64) error
 	// Plan makes plans.
 	Plan Planner
 	// Steps makes the processor for a step of a job's plan.

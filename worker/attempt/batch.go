@@ -1,6 +1,7 @@
 package attempt
 
 import (
+	"context"
 	"log/slog"
 	"os"
 	"strings"
@@ -12,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/needs"
 )
 
 // batch is the state of an attempt that runs a stage's steps. It is one allocation, because
@@ -50,6 +52,10 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) *processo
 		Skip: b.skip, Log: b.log, TempDir: b.tempDir,
 		Last:   func() { b.outcome.Last = true },
 		Replan: func(stages []*pb.StagePlan) { b.outcome.Plan = &pb.Plan{Stages: stages} },
+	}
+	b.attempt.LeasedGPUs = needs.Devices(lease.GetGpus())
+	if r.Permit != nil && job.GetSpec().GetLimits().GetRate() != "" {
+		b.attempt.Permit = func(ctx context.Context) error { return r.Permit(ctx, job.GetJob()) }
 	}
 	return &b.attempt
 }

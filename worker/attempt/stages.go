@@ -34,6 +34,7 @@ type stage struct {
 	futile  atomic.Int64 // see CallRules
 	number  uint32       // in the plan
 	users   int          // running attempts
+	ended   bool         // it is closed when its last attempt returns
 }
 
 // stage finds or makes the steps that a lease runs. The caller releases the result. A stage of a graph closes
@@ -42,12 +43,9 @@ func (r *Runner) stage(lease *pb.Lease, job *pb.JobContext) (*stage, error) {
 	number := lease.GetRange().GetStage()
 	found, err := r.acquire(job, lease.GetKind(), number)
 	if err == nil && len(job.GetStage().GetReads()) > 0 {
-		ended := func(key stageKey, s *stage) bool {
+		r.stages.end(func(key stageKey, s *stage) bool {
 			return key.job == job.GetJob() && s.number != number && s.users == 0
-		}
-		if err := r.stages.close(ended); err != nil {
-			slog.Warn("an earlier stage could not be closed", "job", job.GetJobId(), "error", err)
-		}
+		})
 	}
 	return found, err
 }
@@ -64,14 +62,34 @@ func (r *Runner) acquire(job *pb.JobContext, kind pb.LeaseKind, number uint32) (
 		s.open[key] = &stage{links: links, source: r.reader(job, nil)}
 	}
 	found := s.open[key]
-	found.number, found.users = number, found.users+1
+	found.number, found.users, found.ended = number, found.users+1, false
 	return found, nil
 }
 
 func (s *stages) release(used *stage) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	used.users--
+	ended := used.ended
+	s.mu.Unlock()
+	if ended {
+		s.end(func(_ stageKey, open *stage) bool { return open.ended })
+	}
+}
+
+// EndStage closes the steps of a stage that is done, which ends their processes.
+func (r *Runner) EndStage(job uint64, number uint32) {
+	r.stages.end(func(key stageKey, s *stage) bool { return key.job == job && s.number == number })
+}
+
+// end closes the stages that match, each as soon as it has no attempt.
+func (s *stages) end(match func(stageKey, *stage) bool) {
+	err := s.close(func(key stageKey, open *stage) bool {
+		open.ended = open.ended || match(key, open)
+		return open.ended && open.users == 0
+	})
+	if err != nil {
+		slog.Warn("a finished stage could not be closed", "error", err)
+	}
 }
 
 // links makes the steps of a stage, or the step that merges its outputs.
@@ -90,15 +108,17 @@ func (r *Runner) links(job *pb.JobContext, merge bool) ([]chain.Link, error) {
 	return links, nil
 }
 
-// close closes the stages that have ended.
-func (s *stages) close(ended func(stageKey, *stage) bool) (err error) {
+// close closes the stages that have ended. Other attempts can start meanwhile, because a process may
+// take seconds to exit.
+func (s *stages) close(ended func(stageKey, *stage) bool) error {
+	var links []chain.Link
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	for key, open := range s.open {
 		if ended(key, open) {
 			delete(s.open, key)
-			err = errors.Join(err, chain.Close(open.links))
+			links = append(links, open.links...)
 		}
 	}
-	return err
+	s.mu.Unlock()
+	return chain.Close(links)
 }

@@ -54,6 +54,8 @@ type Config struct {
 	Watch telemetry.Addresses
 	// Slots is how many batches run at once. Default: the number of cores.
 	Slots int
+	// GPUDevices lists the GPUs for programs; see gpu.Find.
+	GPUDevices string
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
 	// TempDir is the parent of the worker's temporary folder. The folders of dead workers in it are
@@ -71,6 +73,8 @@ type Config struct {
 	// Programs configures the sandbox of those programs. The worker's private key and gossip keys
 	// are hidden from them. With TLS or a token, the sandbox defaults to box.On.
 	Programs box.Config
+	// PythonEnvs has the folder or the interpreter of each Python environment that jobs may use, by name.
+	PythonEnvs map[string]string
 	// Labels are matched against the labels that jobs require.
 	Labels map[string]string
 	// Zone is the worker's location, such as a rack, for display.

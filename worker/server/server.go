@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/stream/network"
 	"github.com/millrace/millrace/internal/gossip"
@@ -107,13 +108,17 @@ func (s *Server) makeAgent() (err error) {
 		credentials = s.keeper.ClientCredentials(identity.Coordinator)
 	}
 	s.coordinators = newCoordinators(credentials, c.Logger)
+	gpus, err := gpu.Find(c.GPUDevices)
+	if err != nil {
+		return err
+	}
 	programs := c.Programs
 	programs.Secrets = append(programs.Secrets, s.secrets()...)
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
 		Labels: c.Labels, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,
 		Roots: s.roots, AllowCommands: c.AllowCommands, Programs: &programs, Functions: c.Functions, DrainWithin: c.DrainWithin,
-		Dial: s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor,
+		Dial: s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
 	})
 	return err
 }

@@ -21,6 +21,7 @@ type Job struct {
 
 // Lease is a view of an active lease.
 type Lease struct {
+	Fence          plan.Fence
 	Worker         plan.WorkerID
 	Kind           plan.Kind
 	Range          plan.Range

@@ -35,6 +35,7 @@ const (
 
 	LacksLabel     // the worker lacks the label named
 	LacksProcessor // the worker lacks the processor named
+	LacksGPUs      // the worker has fewer GPUs than named
 	Away           // it has no session
 	Draining       // it is shutting down
 	Cordoned       // an operator cordoned it
@@ -46,6 +47,9 @@ const (
 	Unable         // it can't run the stage, for the named reason
 	Alone          // it is busy, and the batch needs all of it
 	Reserved       // it is reserved for a batch that needs a whole worker
+	GPUsTaken      // its GPUs have no room for the named amount
+	FewSlots       // it has fewer free slots than the stage has cores
+	Awaited        // it saves its slots or GPUs for another job
 	Busy           // it has no free slot
 	Kinds
 )
@@ -64,6 +68,10 @@ var workerPhrases = [Kinds][2]string{
 	Unable:         {"can't run it: %s", "can't run it: %s"},
 	Alone:          {"is busy, and the batch must run alone because it may have crashed workers", "are busy, and the batch must run alone because it may have crashed workers"},
 	Reserved:       {"is reserved for a batch that must run alone", "are reserved for batches that must run alone"},
+	LacksGPUs:      {"lacks the %s that the stage needs", "lack the %s that the stage needs"},
+	GPUsTaken:      {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
+	FewSlots:       {"has too few free slots for --cpus", "have too few free slots for --cpus"},
+	Awaited:        {"is making room for another job's --cpus or --gpus", "are making room for another job's --cpus or --gpus"},
 	Busy:           {"is busy", "are busy"},
 }
 

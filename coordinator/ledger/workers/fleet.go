@@ -64,6 +64,7 @@ type Hello struct {
 	// Incarnation identifies its process, and increases with each restart; 0 if it is unknown.
 	Incarnation uint64
 	Slots       int
+	GPUs        int
 	Memory      int64
 	Labels      map[string]string
 	// Processors are what it can run. "command:*" matches every program.

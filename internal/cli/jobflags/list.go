@@ -23,6 +23,7 @@ func Add(cmd *cobra.Command) *Flags {
 	f.limits()
 	f.command()
 	f.python()
+	f.needs()
 	return f
 }
 
@@ -152,6 +153,7 @@ func (f *Flags) batching() {
 func (f *Flags) limits() {
 	f.field("retries", "retries", "retry a failed batch this many times (default 3)")
 	f.field("timeout", "limits.batch_timeout", "stop a batch attempt that runs longer than this")
+	f.text("rate", "limits.rate", "N/s", "start at most this many calls or runs in the whole job, such as 100/s, 3000/m or 500/h")
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
 	f.maxBad()
 	f.field("concurrency", "limits.concurrency", "run this many calls, programs or batches at once, in the whole job (default: one per slot; 32 for async def)")
@@ -166,6 +168,7 @@ func (f *Flags) maxBad() {
 func (f *Flags) AddSharing() {
 	f.field("priority", "priority", "jobs with a higher priority run first; -1000 to 1000 (default 0)")
 	f.field("weight", "weight", "the job's share of slots among your jobs of the same priority (default 1)")
+	f.text("python-env", "stages[].python_options.environment", "name", "call the function in the Python environment that workers have under this name").inStages(pythonStages)
 	f.field("label", "labels", "run only on workers that have this label (repeatable; all must match)")
 }
 
@@ -175,7 +178,7 @@ func (f *Flags) command() {
 	flag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", parseStatuses).inStages(commandStages)
 	f.field("shell", "stages[].command_options.shell", "run the command with /bin/sh -c, for pipes, redirection and variables").inStages(commandStages)
 	f.field("warm", "stages[].command_options.warm", "reuse one process for many batches; it must read and write Arrow").inStages(commandStages)
-	f.field("env", "stages[].command_options.env", "set an environment variable for the program (repeatable)").inStages(commandStages)
+	f.field("env", "stages[].command_options.env", "set an environment variable for the program or Python function (repeatable)").apply = setEnv
 }
 
 func (f *Flags) python() {
@@ -185,6 +188,27 @@ func (f *Flags) python() {
 	f.field("python-arg", "stages[].python_options.args", "pass a keyword argument to the class or function, such as model=small (repeatable)").inStages(pythonStages)
 	f.field("threads", "stages[].python_options.threads", "run the calls in threads of one process, for a function that mostly waits").inStages(pythonStages)
 	f.text("python-interpreter", "stages[].python_options.interpreter", "program", "the Python to run (default: the active virtual environment, or python3)").inStages(pythonStages)
+}
+
+func (f *Flags) needs() {
+	f.field("cpus", "stages[].cpus", "give each process this many slots and threads (default 1)").inStages(processStages)
+	f.field("gpus", "stages[].gpus", "give each process this many GPUs, or a share of one such as 0.5").inStages(processStages)
+}
+
+// setEnv adds environment variables to all programs and Python functions.
+func setEnv(spec *pb.JobSpec, env any) {
+	for _, stage := range processStages(spec) {
+		field := "command_options.env"
+		if isPython(stage) {
+			field = "python_options.env"
+		}
+		setField(stage.ProtoReflect(), field, env)
+	}
+}
+
+// processStages returns the stages that run a program or a Python function.
+func processStages(spec *pb.JobSpec) []*pb.Stage {
+	return stagesOf(spec, func(s *pb.Stage) bool { return isCommand(s) || isPython(s) })
 }
 
 // onlyStage replaces the job's stages with one empty stage, and returns the new list of stages.
@@ -203,7 +227,7 @@ func mapperStages(spec *pb.JobSpec) []*pb.Stage {
 
 // lastUserCode returns the last stage that runs a program or a Python function.
 func lastUserCode(spec *pb.JobSpec) []*pb.Stage {
-	stages := stagesOf(spec, func(s *pb.Stage) bool { return isCommand(s) || isPython(s) })
+	stages := processStages(spec)
 	return stages[max(len(stages)-1, 0):]
 }
 

@@ -33,17 +33,21 @@ type caller struct {
 // prepareCalls makes the current stage ready for a step that calls the user's code. The flow must already
 // be that step's input, and the step must be added next.
 func (b *builder) prepareCalls(how caller) error {
-	stage := b.open()
+	b.open()
 	if b.spec.GetFollow() != nil {
-		return nil
+		return b.separateNeeds()
 	}
 	direct := b.readsSourceDirectly()
 	if !direct && !b.joinsCalls(how) && b.mayStoreInput() {
 		if err := b.beginOverRecords(); err != nil {
 			return err
 		}
-		stage, direct = b.current, true
+		direct = true
 	}
+	if err := b.separateNeeds(); err != nil {
+		return err
+	}
+	stage := b.open()
 	calls := stage.GetCalls()
 	if calls == nil {
 		divisible := direct && !b.isOneBatch()
@@ -87,7 +91,7 @@ func (b *builder) readsSourceDirectly() bool {
 // joinsCalls reports whether a step runs beside the function before it, so that the two overlap.
 func (b *builder) joinsCalls(how caller) bool {
 	first := b.current.GetCalls()
-	if first == nil || b.isOneBatch() || how.alone {
+	if first == nil || b.isOneBatch() || how.alone || !b.admitsNeeds() {
 		return false
 	}
 	return !first.GetShared() && !how.shared && first.GetFinal() == how.final

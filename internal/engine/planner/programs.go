@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/needs"
 )
 
 // addCommand adds a program to the current stage.
@@ -45,7 +46,10 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	if b.deps.Uploads.HasPrograms() {
 		program = command.Any // the program may be an upload, or run one
 	}
-	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
+	if err := b.separateNeeds(); err != nil {
+		return err
+	}
+	b.add(&pb.Step{Needs: needs.OfSpec(s), Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
 	if calls := b.current.GetCalls(); calls != nil {
 		calls.Timed = false // this program has only the time limit of its batch
 	}
@@ -114,7 +118,7 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if out.ununited() && b.nextReadsJSON() {
 		step.Json, out.format = true, pb.Format_FORMAT_JSON
 	}
-	b.add(&pb.Step{Processor: &pb.Step_Python{Python: step}}, "command:"+command.Program(python.Command(step)), out)
+	b.add(&pb.Step{Needs: needs.OfSpec(s), Processor: &pb.Step_Python{Python: step}}, api.PythonProcessor(step.GetOptions()), out)
 	if err := b.addSideTables(ctx, true); err != nil {
 		return err
 	}
@@ -228,5 +232,5 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 }
 
 func phase(s *pb.Stage, p pb.FunctionPhase) *pb.Step {
-	return &pb.Step{Processor: &pb.Step_Function{Function: &pb.FunctionStep{Name: s.GetFunction(), Phase: p}}}
+	return &pb.Step{Needs: needs.OfSpec(s), Processor: &pb.Step_Function{Function: &pb.FunctionStep{Name: s.GetFunction(), Phase: p}}}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/needs"
 )
 
 // Verify checks a stage that another worker has planned against the job's spec, which
@@ -70,6 +71,8 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 		if !slices.ContainsFunc(api.Stages(spec), func(s *pb.Stage) bool { return asksFor(s, p) }) {
 			return Forged("it runs a program or function that the job does not have")
 		}
+	case *pb.Step:
+		return verifyNeeds(p, spec)
 	case *pb.RepeatStep:
 		return verifyRepeat(p, spec)
 	case *pb.CommitStep:
@@ -101,6 +104,30 @@ func verifyStage(stage *pb.StagePlan, spec *pb.JobSpec) error {
 		return Forged("a commit stage has other steps")
 	case stage.GetCut().GetSerial() && spec.GetFollow() == nil:
 		return Forged("it follows the input")
+	}
+	return nil
+}
+
+// verifyNeeds checks that a step has the cores, GPUs and labels of its stage of the job.
+func verifyNeeds(step *pb.Step, spec *pb.JobSpec) error {
+	code := usersCodeOf(step)
+	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool { return !asksFor(s, code) })
+	same := func(s *pb.Stage) bool { return proto.Equal(needs.OfSpec(s), step.GetNeeds()) }
+	if len(stages) == 0 && step.GetNeeds() == nil || slices.ContainsFunc(stages, same) {
+		return nil
+	}
+	return Forged("a step has other cores, GPUs or labels")
+}
+
+// usersCodeOf returns the program or function of a step, or nil.
+func usersCodeOf(step *pb.Step) proto.Message {
+	switch p := step.GetProcessor().(type) {
+	case *pb.Step_Command:
+		return p.Command
+	case *pb.Step_Python:
+		return p.Python
+	case *pb.Step_Function:
+		return p.Function
 	}
 	return nil
 }

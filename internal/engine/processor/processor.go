@@ -15,6 +15,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/needs"
 )
 
 // Step is one processor, prepared for one stage. Run is called once per attempt. Attempts may run
@@ -181,6 +182,10 @@ type Attempt struct {
 	Position, EndPosition int64
 	// Threads that the step may use, at least 1.
 	Threads int
+	// LeasedGPUs are the GPUs of all steps of the stage.
+	LeasedGPUs needs.Devices
+	// GPUs names the GPUs of this step's process.
+	GPUs []string
 	// MemoryBytes that the step may use.
 	MemoryBytes int64
 	// TimeZone of the job; UTC when empty.

@@ -117,6 +117,9 @@ func (r *Roots) CheckFixed(path string) error {
 	return nil
 }
 
+// CheckUnwritable is CheckFixed for a path and its content.
+func (r *Roots) CheckUnwritable(path string) error { return r.CheckFixed(filepath.Join(path, "*")) }
+
 func openFolder(given string) (folder, error) {
 	given, readOnly := strings.CutSuffix(given, readOnlySuffix)
 	path, err := filepath.Abs(given)

@@ -34,6 +34,7 @@ type checker struct {
 	runs      map[plan.JobID][]*run
 	ran       map[plan.Fence]bool
 	grants    map[plan.Fence]grant
+	gpus      map[plan.Fence]uint64
 	preempted map[plan.Fence]bool           // leases that were revoked when they could be preempted
 	reports   map[session.Fence]*pb.Outcome // outcomes that are not acknowledged yet
 	inputs    map[uint64][][]piece          // of each attempt, by read
@@ -96,7 +97,7 @@ func newChecker(w *world) *checker {
 	return &checker{
 		w: w, durable: state.New(), snapshots: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*jobModel{}, runs: map[plan.JobID][]*run{},
 		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*pb.Outcome{}, inputs: map[uint64][][]piece{},
-		grants: map[plan.Fence]grant{}, preempted: map[plan.Fence]bool{}, workers: map[plan.WorkerID]bool{},
+		grants: map[plan.Fence]grant{}, gpus: map[plan.Fence]uint64{}, preempted: map[plan.Fence]bool{}, workers: map[plan.WorkerID]bool{},
 	}
 }
 

@@ -124,6 +124,9 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 
 // canRun reports whether a worker has everything that a job needs.
 func (k *worker) canRun(d *jobDef) bool {
+	if int(d.milliGPUs) > 1000*k.gpus {
+		return false
+	}
 	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.lacksLastFile(d)
 }
 

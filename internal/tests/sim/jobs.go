@@ -40,6 +40,7 @@ type jobDef struct {
 	padding   int    // of an output, in bytes
 	needs     string // a program that only some workers have
 	hidden    int    // workers with this number, modulo 4, don't see the last file; 0 for none
+	milliGPUs uint32 // of its first stage
 	passed    []int  // how many of the first n records pass
 	skipped   []int
 	submitAt  moment
@@ -140,6 +141,7 @@ func (w *world) drawJob(n int) *jobDef {
 		s.Limits.BatchTimeout = cmp.Or(s.Limits.BatchTimeout, plan.Limit(20*time.Second)) // splitting its first batch would start the program twice
 	}
 	d.addMisfit()
+	w.addNeeds(d)
 	d.count()
 	return d
 }

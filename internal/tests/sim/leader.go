@@ -26,6 +26,10 @@ type leader struct {
 	arriving   *link                       // the link whose attach the ledger is handling
 	handover   handover
 	wakes      int // counts timers; only the last one fires
+
+	began         plan.Time
+	lastInherited plan.JobID
+	paidUntil     map[plan.JobID]plan.Time // the time that each job's permits cover at its rate
 }
 
 // lead begins a term.
@@ -37,6 +41,7 @@ func (c *coordinator) lead(term plan.Term) {
 	inherited := newHandover(c.replica.State, c.w.params.ledger, c.clock())
 	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
 	l.renewed, l.handover = map[plan.WorkerID]plan.Time{}, inherited
+	l.began, l.lastInherited, l.paidUntil = l.ledger.Now(), c.replica.State.LastJob, map[plan.JobID]plan.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
 	c.step(ledger.Ticked{})
@@ -56,8 +61,12 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.handover.note(e)
 	l.w.checker.checkDecision(l, &d)
 	for _, o := range d.Orders {
-		if g, is := o.(ledger.Grant); is {
-			l.w.checker.checkGrant(l, g)
+		switch o := o.(type) {
+		case ledger.Grant:
+			l.w.checker.checkGrant(l, o)
+			l.w.checker.checkGPUs(l, o)
+		case ledger.Permit:
+			l.w.checker.checkPermit(l, o)
 		}
 	}
 	l.wakeAt(d.Wake)

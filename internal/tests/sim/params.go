@@ -154,6 +154,7 @@ func (w *world) populate(coordinators, workers, jobs int) {
 func (w *world) drawWorker(i int) *worker {
 	k := &worker{process: process{w: w, name: fmt.Sprint("w", i+1)}, index: i, slots: w.pick(1, 4), speed: 0.3 + w.Float64(), drift: 0.01 * (2*w.Float64() - 1)}
 	k.id = plan.WorkerID(k.name)
+	k.gpus = mostGPUs - i%(mostGPUs+1)
 	if i == 0 && w.params.isolatesHangs {
 		k.slots += 16 // more than the number of hanging records
 	}

@@ -22,6 +22,7 @@ type worker struct {
 	id           plan.WorkerID
 	index        int
 	slots        int
+	gpus         int
 	labels       map[string]string
 	processors   []string
 	speed        float64
@@ -183,12 +184,12 @@ func (l *link) receive(m session.Message) {
 	if m.Attach != nil {
 		l.leader.arriving = l
 		hello := ledger.WorkerAttached{Hello: workers.Hello{
-			Worker: k.id, Session: n, Incarnation: k.incarnation, Slots: k.slots, Labels: k.labels, Processors: k.processors,
+			Worker: k.id, Session: n, Incarnation: k.incarnation, Slots: k.slots, GPUs: k.gpus, Labels: k.labels, Processors: k.processors,
 			Supervisor: k.supervisor, Crash: workers.Crash{Count: k.crashes},
 		}}
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
-			hello.Leases = append(hello.Leases, &pb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Started: h.Started})
+			hello.Leases = append(hello.Leases, &pb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Started: h.Started})
 		}
 		c.step(hello)
 	}
@@ -220,6 +221,7 @@ func (k *worker) launch(a *attempt) {
 	k.w.note("run", uint64(k.index), a.Fence.Lease)
 	k.w.checker.checkStart(k, a)
 	a.began = k.w.now
+	k.askPermits(a)
 	k.later(k.duration(a), func() {
 		switch {
 		case a.killed:

@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 )
 
 // markName is the environment variable that marks all processes that a program starts.
@@ -54,7 +55,7 @@ func variables(a *processor.Attempt, in processor.Input) map[string]string {
 
 // environment returns a process's environment. A warm program's says nothing about the batch.
 func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
-	env := append(slices.Clone(p.base()), markName+"="+mark)
+	env := append(withResources(p.base(), a), markName+"="+mark)
 	for _, name := range []string{"HOME", "TMPDIR"} {
 		if _, set := p.step.GetOptions().GetEnv()[name]; !set && cell.Home() != "" {
 			env = append(env, name+"="+cell.Home())
@@ -72,6 +73,35 @@ func (p *program) environment(a *processor.Attempt, in processor.Input, cell *bo
 		if t.Path != "" {
 			env = append(env, "MILLRACE_TABLE_"+strings.Map(variableRune, t.Name)+"="+t.Path)
 		}
+	}
+	return env
+}
+
+// threadVariables limit the threads of numerical libraries. Without them, each process would start a
+// thread for each core.
+var threadVariables = []string{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
+
+// withResources returns a copy of an environment with a process's cores and GPUs.
+func withResources(base []string, a *processor.Attempt) []string {
+	sets := func(name string) func(string) bool {
+		prefix := name + "="
+		return func(entry string) bool { return strings.HasPrefix(entry, prefix) }
+	}
+	threads := strconv.Itoa(max(a.Threads, 1))
+	env := append(slices.Clone(base), "MILLRACE_CPUS="+threads)
+	if i := slices.IndexFunc(base, sets(threadVariables[0])); i >= 0 { // MKL and OpenBLAS would follow it
+		_, given, _ := strings.Cut(base[i], "=")
+		if n, _ := strconv.Atoi(given); n > 0 {
+			threads = given
+		}
+	}
+	for _, name := range threadVariables {
+		if !slices.ContainsFunc(base, sets(name)) {
+			env = append(env, name+"="+threads)
+		}
+	}
+	if len(a.GPUs) > 0 {
+		env = append(slices.DeleteFunc(env, sets(gpu.Variable)), gpu.Variable+"="+strings.Join(a.GPUs, ","))
 	}
 	return env
 }

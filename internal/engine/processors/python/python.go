@@ -11,6 +11,7 @@ import (
 	"cmp"
 	_ "embed"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -53,7 +54,7 @@ func runner(step *pb.PythonStep) string {
 // Command returns the program that a step runs, for the check of --allow-command.
 func Command(step *pb.PythonStep) *pb.CommandStep {
 	interpreter := api.PythonInterpreter(step.GetOptions())
-	return &pb.CommandStep{Argv: []string{interpreter, "-c", runner(step)}, Options: &pb.CommandOptions{Warm: true}}
+	return &pb.CommandStep{Argv: []string{interpreter, "-c", runner(step)}, Options: &pb.CommandOptions{Warm: true, Env: step.GetOptions().GetEnv()}}
 }
 
 // Check refuses a module whose text is missing, or doesn't mention the function.
@@ -83,6 +84,7 @@ func New(step *pb.PythonStep, in *box.Box) processor.Step {
 	program := Command(step)
 	// Newer versions of Python import modules before the runner can clean the path.
 	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
+	maps.Copy(program.Options.Env, step.GetOptions().GetEnv())
 	if step.GetOptions().GetInterpreter() == "" {
 		program.Argv[0] = activated(program.Argv[0])
 	}

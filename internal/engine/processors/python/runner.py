@@ -203,6 +203,7 @@ def offer(named):
 
     module = sys.modules["millrace"] = type(sys)("millrace")
     module.table = table
+    module.cpus = lambda: int(os.environ["MILLRACE_CPUS"])
 
 
 def tables(result, pa):

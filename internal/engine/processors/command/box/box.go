@@ -2,7 +2,8 @@
 // bubblewrap and control groups where they are available. It doesn't decide which programs may run.
 //
 // A program can read the system's folders and the operator's extra paths. It can use the data
-// roots like the worker, and has its job's uploads and its own /tmp. It sees only its own processes.
+// roots like the worker, and has its job's uploads, its user's cache and its own /tmp.
+// It sees only its own processes.
 package box
 
 import (
@@ -37,6 +38,10 @@ type Config struct {
 	Env Names
 	// Read lists additional folders, files and devices that programs may read.
 	Read []string
+	// Programs lists the files and folders of allowed programs. Programs may read those that exist.
+	Programs []string
+	// Cache is the parent of the users' cache folders; empty for none.
+	Cache string
 	// Secrets are files that are hidden from programs, even inside a visible folder.
 	Secrets []string
 	// Roots are the data folders.
@@ -58,6 +63,7 @@ type Box struct {
 	seen   []string // the folders that programs see
 	system []string // bwrap's arguments for namespaces and system folders
 	data   []string // bwrap's arguments for data roots, Read and Secrets
+	cache  string   // one user's cache folder; see For
 	groups groups
 }
 
@@ -70,6 +76,7 @@ func Open(config Config) (*Box, error) {
 			return nil, fmt.Errorf("check the folders of --allow-read: %w", err)
 		}
 	}
+	b.openCache()
 	if err := b.openSandbox(); err != nil {
 		const hint = "install bubblewrap, and let the worker's user make user namespaces"
 		if b.Sandbox == On {

@@ -61,7 +61,14 @@ func (b *Box) arrange() {
 	}
 	b.data = append(b.data, readable(more)...)
 	b.seen = append(b.seen, more...)
-	for _, secret := range slices.Concat(b.Secrets, []string{settings, b.Temp}) {
+	for _, program := range b.Programs {
+		for _, path := range withResolved(program) {
+			if !b.sees(path) {
+				b.data, b.seen = append(b.data, "--ro-bind-try", path, path), append(b.seen, path)
+			}
+		}
+	}
+	for _, secret := range slices.Concat(b.Secrets, []string{settings, b.Temp, b.Cache}) {
 		for _, path := range withResolved(secret) {
 			b.data = append(b.data, b.hide(path)...)
 		}

@@ -29,6 +29,9 @@ func (b *Box) Cell(memory int64) (*Cell, error) {
 	if c.Sandboxed() && !b.sees("/tmp") {
 		c.home = "/tmp"
 	}
+	if err := c.linkCache(); err != nil {
+		return nil, errors.Join(err, c.Close())
+	}
 	if c.group, err = b.groups.make(memory); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}

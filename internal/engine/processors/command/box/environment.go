@@ -20,9 +20,9 @@ func (n Names) has(name string) bool {
 // The default allowlists. Any other variable may hold a secret, or make a program run another one.
 var (
 	// harmless variables are inherited, and every job may set them.
-	harmless = Names{"LANG", "LC_*", "TZ"}
+	harmless = Names{"LANG", "LC_*", "TZ", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
 	// inherited variables come only from the worker.
-	inherited = Names{"PATH", "LANGUAGE", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR"}
+	inherited = Names{"PATH", "LANGUAGE", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR", "CUDA_DEVICE_ORDER"}
 )
 
 // MaySet reports whether a job may set a variable on a worker that restricts programs. A bare * in Env

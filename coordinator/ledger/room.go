@@ -1,0 +1,118 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/needs"
+)
+
+// This file places the leases that need GPUs or several slots. A GPU's use is always counted from the
+// worker's leases. Workers report those when they attach, so a failover loses nothing.
+
+// awaited is the room that a worker saves up for a job without any lease. Otherwise smaller batches
+// would take each slot or share of a GPU as it becomes free.
+type awaited struct {
+	work  *work    // nil if there is none
+	lacks why.Kind // FewSlots or GPUsTaken
+}
+
+// bars reports whether a stage must leave the room alone.
+func (a awaited) bars(k *work) bool {
+	return a.work != nil && a.work != k && (a.lacks == why.FewSlots || k.needs.GPUs > 0)
+}
+
+// await saves a worker's room for a stage that lacks nothing else, until the worker is fed again.
+func (l *Ledger) await(k *work, w *workers.Worker) {
+	h := l.loads[w]
+	if h.awaited.work != nil || k.job.leases > 0 || k.needs.CPUs <= 1 && k.needs.GPUs == 0 {
+		return
+	}
+	t := l.next(k)
+	if t == nil {
+		return
+	}
+	endless := func(x *lease) bool { return x.gpus != 0 && x.task.work.isSerial() }
+	if lacks := l.fit(t, w).Kind; lacks == why.FewSlots || lacks == why.GPUsTaken && !slices.ContainsFunc(h.leases, endless) {
+		h.awaited = awaited{k, lacks}
+	}
+}
+
+// lacksRoom returns why a worker has no GPUs or too few slots for a stage's next lease, or why.Nothing.
+func (l *Ledger) lacksRoom(k *work, w *workers.Worker) why.Reason {
+	switch {
+	case k.needs.GPUs > 0 && l.freeGPUs(k, w) == 0:
+		return why.Reason{Kind: why.GPUsTaken, Name: k.needs.GPUs.String()}
+	case l.loads[w].awaited.bars(k):
+		return why.Reason{Kind: why.Awaited}
+	case k.needs.CPUs > 1 && w.Free() < k.needs.Slots(w.Slots) && l.occupied(w): // streams never free their slots
+		return why.Reason{Kind: why.FewSlots}
+	}
+	return why.Reason{}
+}
+
+// slotsOn returns the slots for a stage's next lease on a worker.
+func (k *work) slotsOn(w *workers.Worker) int {
+	free := w.Free()
+	if u := k.job.user; u.quota > 0 {
+		free = min(free, u.quota-u.slots)
+	}
+	return k.needs.Slots(free)
+}
+
+// freeGPUs returns the GPUs for a stage's next lease on a worker; none if they are taken or not needed.
+// It prefers the GPUs of an idle process of the stage, and then the least used ones.
+func (l *Ledger) freeGPUs(k *work, w *workers.Worker) (chosen needs.Devices) {
+	share := k.needs.GPUs
+	if share == 0 || share.Devices() > w.GPUs {
+		return 0
+	}
+	h := l.loads[w]
+	used, shared := h.gpuUsage()
+	if gpus := shared[k]; gpus != 0 {
+		return gpus
+	}
+	var kept needs.Usage
+	for _, p := range h.idle {
+		if p.work == k && p.gpus != 0 && used.Lacking(p.gpus, share) == 0 {
+			return p.gpus
+		}
+		kept.Add(p.gpus, p.work.needs.GPUs)
+	}
+	order := slices.Collect(allGPUs(w).All())
+	slices.SortStableFunc(order, func(a, b int) int { return cmp.Or(cmp.Compare(used[a], used[b]), cmp.Compare(kept[a], kept[b])) })
+	for _, i := range order[:share.Devices()] {
+		chosen |= 1 << i
+	}
+	if used.Lacking(chosen, share) != 0 {
+		return 0
+	}
+	return chosen
+}
+
+func allGPUs(w *workers.Worker) needs.Devices { return 1<<w.GPUs - 1 }
+
+// gpuUsage returns what a worker's leases take of its GPUs. It also returns the GPUs of the stages whose
+// leases share a process, which count once.
+func (h *workerLoad) gpuUsage() (used needs.Usage, shared map[*work]needs.Devices) {
+	shared = map[*work]needs.Devices{}
+	for _, x := range h.leases {
+		k := x.task.work
+		used.Add(x.gpus&^shared[k], k.needs.GPUs)
+		if k.plan.GetCalls().GetShared() {
+			shared[k] = x.gpus
+		}
+	}
+	return used, shared
+}
+
+// leasesAtOnce returns how many leases of a pool's stages a worker can run.
+func (p *pool) leasesAtOnce(w *workers.Worker) int {
+	n := w.Slots / p.needs.Slots(w.Slots)
+	if p.needs.GPUs > 0 {
+		return min(n, p.needs.GPUs.FitsInto(w.GPUs))
+	}
+	return n
+}

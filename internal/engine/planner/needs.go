@@ -1,0 +1,33 @@
+package planner
+
+import (
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/needs"
+)
+
+// admitsNeeds reports whether the current stage's leases can also have the GPUs and labels of the user's
+// stage that is being added.
+func (b *builder) admitsNeeds() bool {
+	own := needs.OfSpec(b.last.stage)
+	if own != nil && b.current.GetCalls().GetShared() && !b.isOneBatch() { // most of its leases have no slot
+		return false
+	}
+	return needs.Of(b.current).Admits(own)
+}
+
+// separateNeeds begins a new stage unless the current one admits the needs of the next step.
+func (b *builder) separateNeeds() error {
+	switch {
+	case b.admitsNeeds():
+	case b.spec.GetFollow() != nil || b.spec.GetSink().GetFiles().GetName() != "":
+		return processor.Fatal("stage %s: in a stream, and with --output-name, all stages run on one worker: "+
+			"give them the same labels, and shares of one GPU that add up to at most 1", b.name)
+	case b.isOneBatch():
+		b.current.Name = b.input.name
+		b.end()
+	default:
+		b.current.Name = b.input.name
+		b.begin(b.partitioned(b.forwarded()), b.flow)
+	}
+	return nil
+}

@@ -1,0 +1,56 @@
+package box
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
+)
+
+// For returns the box for a user's programs. They get the user's cache folder, and the device files if
+// they have GPUs.
+func (b *Box) For(user string, gpus []string) *Box {
+	if b == nil {
+		return nil
+	}
+	own := *b
+	if len(gpus) > 0 {
+		own.data = slices.Concat(own.data, readable(gpu.Files()))
+	}
+	if b.Cache != "" {
+		own.cache = filepath.Join(b.Cache, fmt.Sprintf("%.16x", sha256.Sum256([]byte(user))))
+		own.data = slices.Concat(own.data, []string{"--bind", own.cache, own.cache})
+	}
+	return &own
+}
+
+// openCache makes the parent of the users' cache folders. If that fails, programs run without a cache.
+func (b *Box) openCache() {
+	if b.Cache == "" {
+		return
+	}
+	if err := os.MkdirAll(b.Cache, 0o700); err != nil {
+		b.Logger.Warn(NoCache, "reason", err)
+		b.Cache = ""
+		return
+	}
+	paths := withResolved(b.Cache)
+	b.Cache = paths[len(paths)-1]
+}
+
+// NoCache is the warning for a cache folder that can't be used.
+const NoCache = "programs have no lasting cache, so each process downloads its models again; choose another --cache-dir"
+
+// linkCache makes ~/.cache the user's cache folder. The operator may have deleted that folder.
+func (c *Cell) linkCache() error {
+	if c.box.cache == "" {
+		return nil
+	}
+	if err := os.MkdirAll(c.box.cache, 0o700); err != nil {
+		return fmt.Errorf("make a cache folder in the worker's --cache-dir: %w", err)
+	}
+	return os.Symlink(c.box.cache, filepath.Join(c.own, ".cache"))
+}

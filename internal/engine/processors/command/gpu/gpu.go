@@ -1,0 +1,67 @@
+// Package gpu finds a machine's NVIDIA GPUs, by the names that CUDA_VISIBLE_DEVICES takes. It loads no
+// driver, and doesn't test whether a GPU works.
+package gpu
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/internal/needs"
+)
+
+// Variable tells a process which GPUs it may use.
+const Variable = "CUDA_VISIBLE_DEVICES"
+
+var deviceName = regexp.MustCompile(`^\w[\w/-]{0,99}$`)
+
+// Find returns the GPUs of a list such as "0,1", or "none". If the list is empty, it returns those of
+// Variable, or else those of the machine.
+func Find(list string) ([]string, error) {
+	switch list {
+	case "":
+		return visible(), nil
+	case "none":
+		return nil, nil
+	}
+	names, complete := split(list)
+	if !complete {
+		return nil, fmt.Errorf("--gpu-devices is %.200q: list up to %d different GPUs, such as 0,1, or write none", list, needs.MaxGPUs)
+	}
+	return names, nil
+}
+
+func visible() (names []string) {
+	if list, set := os.LookupEnv(Variable); set {
+		names, _ = split(list)
+		return names
+	}
+	files, _ := filepath.Glob("/dev/nvidia[0-9]*")
+	for i := range min(len(files), needs.MaxGPUs) { // CUDA counts from 0, whichever files a container has
+		names = append(names, strconv.Itoa(i))
+	}
+	return names
+}
+
+// split parses a list as CUDA does: up to its first invalid entry, such as -1.
+func split(list string) (names []string, complete bool) {
+	for name := range strings.SplitSeq(list, ",") {
+		name = strings.TrimSpace(name)
+		if !deviceName.MatchString(name) || slices.Contains(names, name) || len(names) == needs.MaxGPUs {
+			return names, false
+		}
+		names = append(names, name)
+	}
+	return names, true
+}
+
+// Files returns the device files of the driver and of all GPUs. CUDA's numbers would change if a process
+// saw only some.
+func Files() []string {
+	files, _ := filepath.Glob("/dev/nvidia*")
+	return files
+}

@@ -1,0 +1,211 @@
+// Package pool keeps a worker's processes within its slots and GPUs. It gives a batch an idle process of
+// its step on the lease's GPUs, and ends idle processes whose room is needed. The coordinator chooses the
+// GPUs, and package command starts the processes.
+package pool
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/needs"
+)
+
+// staleAfter is the idle time after which a process gives its memory to any batch of another job.
+const staleAfter = 30 * time.Second
+
+// Pool has the processes of one worker. It is safe for concurrent use.
+type Pool struct {
+	slots int
+	gpus  []string
+
+	mu        sync.Mutex
+	changed   sync.Cond  // a process has become idle, or has ended
+	processes []*process // the least recently used first
+}
+
+// process is an instance of a step that runs one batch at a time, or whose batches share a process.
+type process struct {
+	processor.Step
+	of      *step
+	lease   needs.Devices // the GPUs of its leases, which may be for other steps
+	batches int           // running ones
+	used    time.Time
+	ending  bool
+}
+
+func (x *process) idle() bool { return x.batches == 0 && !x.ending }
+
+// New makes the pool of a worker with some slots, and GPUs by name.
+func New(slots int, gpus []string) *Pool {
+	p := &Pool{slots: slots, gpus: gpus}
+	p.changed.L = &p.mu
+	return p
+}
+
+// step is a program or a Python function of a stage.
+type step struct {
+	pool   *Pool
+	job    *pb.JobContext
+	cpus   int
+	share  needs.Share
+	slots  float64 // that a process keeps; the warm steps of a lease divide its slots
+	shared bool    // one instance serves concurrent batches
+	make   func(gpus []string) processor.Step
+}
+
+// Step returns the processor for a step of a job's stage. It calls makeStep for each process.
+func (p *Pool) Step(job *pb.JobContext, planned *pb.Step, makeStep func(gpus []string) processor.Step) processor.Step {
+	s := &step{pool: p, job: job, cpus: int(planned.GetNeeds().GetCpus()), share: needs.Share(planned.GetNeeds().GetMilliGpus()), make: makeStep}
+	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
+		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
+	}
+	s.shared = job.GetStage().GetCalls().GetShared() || s.slots == 0 && s.share == 0
+	return s
+}
+
+// Run runs a batch in a process of the step.
+func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	own := *a
+	if s.cpus > 0 || !a.OnlyBatch { // a stage's only batch may have got all slots
+		own.Threads = min(max(s.cpus, 1), s.pool.slots)
+	}
+	for i := range a.LeasedGPUs.All() {
+		if s.share > 0 && i < len(s.pool.gpus) {
+			own.GPUs = append(own.GPUs, s.pool.gpus[i])
+		}
+	}
+	x, err := s.acquire(ctx, &own)
+	if err != nil {
+		return err
+	}
+	defer s.pool.release(x)
+	return x.Run(ctx, &own, in, out)
+}
+
+// acquire finds a process for an attempt, or makes room for a new one. It waits while a GPU is full: the
+// coordinator leases the GPU again as soon as it has revoked a lease, whose process takes time to end.
+func (s *step) acquire(ctx context.Context, a *processor.Attempt) (*process, error) {
+	p := s.pool
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for ctx.Err() == nil {
+		for _, x := range slices.Backward(p.processes) {
+			if x.of == s && x.lease == a.LeasedGPUs && (x.idle() || s.shared && !x.ending) {
+				x.batches++
+				return x, nil
+			}
+		}
+		switch victim, gpuFull := s.inTheWay(a.LeasedGPUs); {
+		case victim != nil:
+			p.end(func(x *process) bool { return x == victim })
+		case gpuFull:
+			p.wait(ctx)
+		default:
+			x := &process{Step: s.make(a.GPUs), of: s, lease: a.LeasedGPUs, batches: 1}
+			p.processes = append(p.processes, x)
+			return x, nil
+		}
+	}
+	return nil, context.Cause(ctx)
+}
+
+// inTheWay returns an idle process that must end before the step starts a new one, or nil. It also
+// reports whether one of the lease's GPUs lacks room.
+func (s *step) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
+	var used needs.Usage
+	slots := s.slots
+	for _, x := range s.pool.processes {
+		if used.Add(x.lease, x.of.share); !x.ending {
+			slots += x.of.slots
+		}
+	}
+	const inexact = 1e-6
+	full, crowded := used.Lacking(lease, s.share), s.slots > 0 && slots > float64(s.pool.slots)+inexact
+	for _, x := range s.pool.processes {
+		helps := crowded && x.of.slots > 0 && !x.of.streams() && (x.of.job != s.job || x.lease != lease)
+		if full != 0 {
+			helps = x.of.share > 0 && x.lease&full != 0
+		}
+		if x.idle() && helps && (victim == nil || s.spares(victim) && !s.spares(x)) {
+			victim = x
+		}
+	}
+	return victim, full != 0
+}
+
+// spares reports whether an idle process probably belongs to a running lease.
+func (s *step) spares(x *process) bool { return x.of.job == s.job || x.of.streams() }
+
+// streams reports whether the step is a stream's, which holds its slot also while no records come.
+func (s *step) streams() bool { return s.job.GetStage().GetCut().GetSerial() }
+
+// wait waits for a change, or for the end of ctx. The caller holds the mutex.
+func (p *Pool) wait(ctx context.Context) {
+	defer context.AfterFunc(ctx, func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.changed.Broadcast()
+	})()
+	p.changed.Wait()
+}
+
+func (p *Pool) release(x *process) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	x.batches, x.used = x.batches-1, time.Now()
+	p.processes = append(slices.DeleteFunc(p.processes, func(y *process) bool { return y == x }), x)
+	p.changed.Broadcast()
+}
+
+// end ends the idle processes that match, all at once. The caller holds the mutex, which end releases
+// while it waits.
+func (p *Pool) end(match func(*process) bool) {
+	var ended []*process
+	for _, x := range p.processes {
+		if x.idle() && match(x) {
+			x.ending, ended = true, append(ended, x)
+		}
+	}
+	if len(ended) == 0 {
+		return
+	}
+	p.mu.Unlock()
+	var closing sync.WaitGroup
+	for _, x := range ended {
+		closing.Go(func() {
+			if err := x.Close(); err != nil {
+				slog.Warn("cleaning up after a program failed", "job", x.of.job.GetJobId(), "error", err)
+			}
+		})
+	}
+	closing.Wait()
+	p.mu.Lock()
+	p.processes = slices.DeleteFunc(p.processes, func(x *process) bool { return slices.Contains(ended, x) })
+	p.changed.Broadcast()
+}
+
+// EndStale ends the long idle processes of other jobs, such as paused ones, before a job's batch starts.
+func (p *Pool) EndStale(job uint64, now time.Time) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.end(func(x *process) bool {
+		return x.of.job.GetJob() != job && !x.of.streams() && now.Sub(x.used) > staleAfter
+	})
+}
+
+// Close ends the step's processes.
+func (s *step) Close() error {
+	p := s.pool
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.end(func(x *process) bool { return x.of == s })
+	for slices.ContainsFunc(p.processes, func(x *process) bool { return x.of == s && x.ending }) {
+		p.changed.Wait() // another step is ending it
+	}
+	return nil
+}

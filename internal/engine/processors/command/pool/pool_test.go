@@ -1,0 +1,83 @@
+package pool
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/needs"
+)
+
+// worker records the starts and ends of a pool's processes.
+type worker struct {
+	*testing.T
+	pool   *Pool
+	events []string
+}
+
+// fake is a process whose batch lasts as long as its attempt's Last.
+type fake struct{ ended func() }
+
+func (fake) Run(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
+	a.Last()
+	return nil
+}
+
+func (f fake) Close() error { f.ended(); return nil }
+
+func (w *worker) step(job uint64, milliGPUs uint32) processor.Step {
+	planned := &pb.Step{Processor: &pb.Step_Python{Python: &pb.PythonStep{}}, Needs: &pb.Needs{MilliGpus: milliGPUs}}
+	return w.pool.Step(&pb.JobContext{Job: job, Stage: &pb.StagePlan{Steps: []*pb.Step{planned}}}, planned, func(gpus []string) processor.Step {
+		name := fmt.Sprint(job, strings.Join(gpus, ""))
+		w.events = append(w.events, "+"+name)
+		return fake{func() { w.events = append(w.events, "-"+name) }}
+	})
+}
+
+func (w *worker) run(s processor.Step, gpus needs.Devices, meanwhile func()) {
+	if err := s.Run(w.Context(), &processor.Attempt{LeasedGPUs: gpus, Last: meanwhile}, processor.Input{}, nil); err != nil {
+		w.Error(err)
+	}
+}
+
+func (w *worker) want(events string) {
+	w.Helper()
+	if got := strings.Join(w.events, " "); got != events {
+		w.Errorf("got %q, want %q", got, events)
+	}
+	w.events = nil
+}
+
+func TestProcessesStayWithinTheSlots(t *testing.T) {
+	w := &worker{T: t, pool: New(2, nil)}
+	one, two, three := w.step(1, 0), w.step(2, 0), w.step(3, 0)
+	for _, s := range []processor.Step{one, two, one, two, one, three} {
+		w.run(s, 0, func() {})
+	}
+	w.want("+1 +2 -2 +3")
+	w.pool.EndStale(3, time.Now().Add(2*staleAfter))
+	w.want("-1")
+	_ = three.Close()
+	w.want("-3")
+}
+
+func TestProcessHoldsItsGPU(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &worker{T: t, pool: New(8, []string{"a", "b"})}
+		half, whole := w.step(1, 500), w.step(2, 1000)
+		w.run(half, 0b10, func() {})
+		w.run(half, 0b01, func() {
+			w.run(half, 0b01, func() {})
+			go w.run(whole, 0b01, func() {})
+			synctest.Wait()
+			w.want("+1b +1a +1a -1a")
+		})
+		synctest.Wait()
+		w.want("-1a +2a")
+	})
+}

@@ -1,0 +1,144 @@
+// Package needs says what the programs and functions of a stage need: cores, GPUs, labels and a rate.
+// The planner, the ledger and the workers all count with it. It doesn't decide where a batch runs.
+package needs
+
+import (
+	"iter"
+	"maps"
+	"math"
+	"math/bits"
+	"slices"
+	"strconv"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// The limits of one process. MaxGPUs also limits a worker.
+const (
+	MaxCPUs = 4096
+	MaxGPUs = 64
+)
+
+// Share is an amount of GPUs, in thousandths.
+type Share int
+
+// Whole is one GPU.
+const Whole Share = 1000
+
+// Devices returns the number of GPUs that the amount uses.
+func (s Share) Devices() int { return int((s + Whole - 1) / Whole) }
+
+// Each returns how much it takes of each of those GPUs.
+func (s Share) Each() Share { return min(s, Whole) }
+
+// FitsInto returns how often an amount above 0 fits into a number of GPUs.
+func (s Share) FitsInto(gpus int) int { return gpus / s.Devices() * int(Whole/s.Each()) }
+
+// String returns the amount as the user writes it, such as 0.5.
+func (s Share) String() string { return strconv.FormatFloat(float64(s)/float64(Whole), 'f', -1, 64) }
+
+// Devices is a set of a worker's GPUs. Bit n stands for GPU n.
+type Devices uint64
+
+// All yields the numbers of the GPUs in ascending order.
+func (d Devices) All() iter.Seq[int] {
+	return func(yield func(int) bool) {
+		for rest := uint64(d); rest != 0 && yield(bits.TrailingZeros64(rest)); {
+			rest &= rest - 1
+		}
+	}
+}
+
+// Usage is the amount that is taken of each GPU of a worker.
+type Usage [MaxGPUs]Share
+
+// Add takes an amount of some GPUs.
+func (u *Usage) Add(on Devices, s Share) {
+	for i := range on.All() {
+		u[i] += s.Each()
+	}
+}
+
+// Lacking returns the GPUs of a set that have no room for an amount.
+func (u *Usage) Lacking(on Devices, s Share) (full Devices) {
+	for i := range on.All() {
+		if u[i]+s.Each() > Whole {
+			full |= 1 << i
+		}
+	}
+	return full
+}
+
+// OfSpec returns what a stage of a job asks for, or nil if it asks for nothing.
+func OfSpec(s *pb.Stage) *pb.Needs {
+	if s.GetCpus() == 0 && s.GetGpus() == 0 && len(s.GetLabels()) == 0 {
+		return nil
+	}
+	const inexact = 1e-6 // the share is rounded down, so that six times 0.1666 fit
+	return &pb.Needs{Cpus: s.GetCpus(), MilliGpus: uint32(math.Floor(s.GetGpus()*float64(Whole) + inexact)), Labels: s.GetLabels()}
+}
+
+// Sum is what one lease of a stage needs.
+type Sum struct {
+	// CPUs counts only the cores that steps ask for; it may be 0.
+	CPUs   int
+	GPUs   Share
+	Labels map[string]string
+	// Warm is the number of processes that outlast the lease.
+	Warm int
+}
+
+// Of adds up the needs of a stage's steps. The stage may be nil.
+func Of(stage *pb.StagePlan) (sum Sum) {
+	sum.add(stage.GetSteps())
+	return sum
+}
+
+func (s *Sum) add(steps []*pb.Step) {
+	for _, step := range steps {
+		n := step.GetNeeds()
+		s.CPUs = min(s.CPUs+int(n.GetCpus()), MaxCPUs)
+		s.GPUs += Share(n.GetMilliGpus())
+		s.Labels = Union(s.Labels, n.GetLabels())
+		if IsWarm(step) {
+			s.Warm++
+		}
+		if stream := step.GetStream(); stream != nil {
+			s.add(slices.Concat(stream.GetRows(), stream.GetPartial(), stream.GetMerge()))
+		}
+	}
+}
+
+// Slots returns the slots of a lease on a worker. A smaller worker gives all that it has.
+func (s Sum) Slots(ofWorker int) int { return max(min(s.CPUs, ofWorker), 1) }
+
+// Admits reports whether one more step can join the stage, and still find a worker whenever each step
+// alone would. For that, the steps share one GPU, and one step's labels include all others.
+func (s Sum) Admits(n *pb.Needs) bool {
+	more := Share(n.GetMilliGpus())
+	if s.GPUs > 0 && more > 0 && s.GPUs+more > Whole {
+		return false
+	}
+	if s.GPUs+more == 0 {
+		return includes(s.Labels, n.GetLabels()) || includes(n.GetLabels(), s.Labels)
+	}
+	return s.GPUs > 0 && includes(s.Labels, n.GetLabels()) || more > 0 && includes(n.GetLabels(), s.Labels)
+}
+
+func includes(all, some map[string]string) bool { return maps.Equal(all, Union(all, some)) }
+
+// IsWarm reports whether a step keeps its processes between batches.
+func IsWarm(step *pb.Step) bool {
+	return step.GetPython() != nil || step.GetCommand().GetOptions().GetWarm()
+}
+
+// Union returns the labels of both maps, and changes neither. The second wins a conflict.
+func Union(a, b map[string]string) map[string]string {
+	if len(b) == 0 {
+		return a
+	}
+	all := make(map[string]string, len(a)+len(b))
+	maps.Copy(all, a)
+	maps.Copy(all, b)
+	return all
+}

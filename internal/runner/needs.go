@@ -1,0 +1,48 @@
+package runner
+
+import (
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/needs"
+)
+
+// slotsForNeeds returns the slots with which a job's stages get their cores, and fill the GPUs.
+func slotsForNeeds(spec *pb.JobSpec, local Local) int {
+	if !local.AddSlots {
+		return local.Slots
+	}
+	cpus, leases := 0, 1
+	for _, stage := range api.Stages(spec) {
+		cpus += int(stage.GetCpus()) // the stages may run in one lease
+		if share := needs.Share(needs.OfSpec(stage).GetMilliGpus()); share > 0 {
+			leases = max(leases, share.FitsInto(len(local.GPUs)))
+		}
+	}
+	if cpus > 1 {
+		leases = max(leases, int(spec.GetLimits().GetConcurrency()))
+	}
+	return min(max(cpus, 1)*leases, embedded.MaxSlots)
+}
+
+// checkNeeds returns an error if a job needs GPUs or a Python environment that this process lacks.
+func checkNeeds(spec *pb.JobSpec, gpus int) error {
+	for _, stage := range api.Stages(spec) {
+		switch name := stage.GetPythonOptions().GetEnvironment(); {
+		case name != "":
+			return invalid("only workers know the Python environment %s: use millrace submit, or name a Python with --python-interpreter", name)
+		case stage.GetGpus() > 0 && gpus == 0:
+			return invalid("the job needs a GPU (--gpus %v), and none was found in CUDA_VISIBLE_DEVICES or /dev: use --gpus 0, or name the devices with --gpu-devices", stage.GetGpus())
+		case stage.GetGpus() > float64(gpus):
+			return invalid("each process needs %v GPUs, and this machine has %d: lower --gpus, or name the devices with --gpu-devices", stage.GetGpus(), gpus)
+		}
+	}
+	return nil
+}
+
+// dropStageLabels removes the labels of a job's stages, because a local run has no choice of workers.
+func dropStageLabels(spec *pb.JobSpec) {
+	for _, stage := range api.Stages(spec) {
+		stage.Labels = nil
+	}
+}

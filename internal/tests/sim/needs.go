@@ -1,0 +1,93 @@
+package sim
+
+import (
+	"math/bits"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// This file gives jobs rates, cores and GPUs, and checks that the leader keeps within them.
+
+// mostGPUs is the number of GPUs of the first worker.
+const mostGPUs = 2
+
+// rates has the time between two calls for each rate that a job may have.
+var rates = map[string]time.Duration{"200/s": 5 * time.Millisecond, "5/s": 200 * time.Millisecond, "20/m": 3 * time.Second}
+
+// addNeeds gives some jobs a rate, and a first stage with a warm process that needs cores or GPUs.
+func (w *world) addNeeds(d *jobDef) {
+	d.settings.Limits.Rate = one(w, []string{"", "", "", "200/s", "5/s", "20/m"})
+	if d.hangs() || !w.chance(0.4) { // a hanging record would keep its GPU
+		return
+	}
+	d.milliGPUs = one(w, []uint32{0, 300, 500, 1000, 1000 * mostGPUs})
+	d.plan.Stages[0].Steps = append(d.plan.Stages[0].Steps, &pb.Step{
+		Processor: &pb.Step_Python{Python: &pb.PythonStep{}},
+		Needs:     &pb.Needs{Cpus: uint32(w.maybeNumber(0.3, 2, 3)), MilliGpus: d.milliGPUs},
+	})
+}
+
+// askPermits asks for some calls of an attempt.
+func (k *worker) askPermits(a *attempt) {
+	if l := k.link; l != nil && k.machine.Attached() && a.def.settings.Limits.Rate != "" {
+		e := ledger.PermitsAsked{Worker: k.id, Session: plan.SessionID(l.session), Job: a.Range.Job, Calls: k.w.pick(1, 20)}
+		l.send(func() { l.leader.step(e) })
+	}
+}
+
+// checkPermit checks that a leader's permits exceed the rate in no period, apart from the slack. An
+// inherited job counts as having had a permit when the term began.
+func (b *checker) checkPermit(l *leader, p ledger.Permit) {
+	j, now := l.ledger.State().Job(p.Job), l.ledger.Now()
+	if j == nil || j.Again+j.Replanned > 0 { // its rate has started again
+		return
+	}
+	interval := rates[j.Settings.Limits.Rate]
+	paidUntil, known := l.paidUntil[p.Job]
+	if !known && p.Job <= l.lastInherited {
+		paidUntil = l.began.Add(interval)
+	}
+	l.paidUntil[p.Job] = max(paidUntil, now).Add(time.Duration(p.Calls) * interval)
+	if ahead := l.paidUntil[p.Job].Sub(now); p.Calls < 1 || ahead > interval+ledger.RateSlack {
+		b.fail("job %d gets %d permits, and is %v ahead of its rate", p.Job, p.Calls, ahead)
+	}
+}
+
+// checkGPUs checks that a grant has the GPUs that it needs, and that they have room for it. The GPUs of
+// the other leases are taken from their grants, which may be those of an earlier leader.
+func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
+	need := func(kind plan.Kind, r plan.Range) uint32 {
+		if r.Stage != 1 || kind == plan.KindMerge {
+			return 0
+		}
+		return b.w.defOf(l.ledger.State().Job(r.Job).Spec).milliGPUs
+	}
+	b.gpus[plan.FenceOf(g.Lease.Fence)] = g.Lease.Gpus
+	w, _ := l.ledger.Worker(g.Worker, 0)
+	own := need(g.Lease.Kind, plan.RangeOf(g.Lease.Range))
+	if bits.OnesCount64(g.Lease.Gpus) != int(own+999)/1000 || g.Lease.Gpus>>w.GPUs != 0 {
+		b.fail("%v needs %d thousandths of a GPU, and gets the set %b of %d", g.Lease.Range, own, g.Lease.Gpus, w.GPUs)
+	}
+	for gpu := range mostGPUs {
+		if g.Lease.Gpus>>gpu&1 == 0 || g.Lease.Guest {
+			continue
+		}
+		used := uint32(0)
+		for _, j := range l.ledger.State().Jobs {
+			for _, x := range l.ledger.Leases(j.ID, 1<<20, 0) {
+				if x.Worker != g.Worker || b.gpus[x.Fence]>>gpu&1 == 0 {
+					continue
+				}
+				if used += min(need(x.Kind, x.Range), 1000); j.StagePlan(1).GetCalls().GetShared() {
+					break
+				}
+			}
+		}
+		if used > 1000 {
+			b.fail("GPU %d of %s is overbooked: %d thousandths", gpu, g.Worker, used)
+		}
+	}
+}

@@ -1,0 +1,90 @@
+package agent
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// spareLife is how long a permit stays valid if no call waits for it. Saved permits would allow a burst.
+const spareLife = 50 * time.Millisecond
+
+// permits is the worker's side of one job's rate. While calls wait, one request is on its way or queued
+// at the leader. Without a leader, no call starts.
+type permits struct {
+	waiting []chan struct{} // the oldest first; closed with the permit
+	spare   int
+	expires time.Time // of the spare permits
+}
+
+// take closes a call's channel if a permit is spare, and otherwise queues the call. It reports whether
+// a request is needed.
+func (p *permits) take(granted chan struct{}, now time.Time) (ask bool) {
+	if p.spare > 0 && now.Before(p.expires) {
+		p.spare--
+		close(granted)
+		return false
+	}
+	p.waiting = append(p.waiting, granted)
+	return len(p.waiting) == 1
+}
+
+// add hands out new permits.
+func (p *permits) add(calls int, now time.Time) {
+	n := min(calls, len(p.waiting))
+	for _, granted := range p.waiting[:n] {
+		close(granted)
+	}
+	p.waiting, p.spare, p.expires = p.waiting[n:], calls-n, now.Add(spareLife)
+}
+
+// permit waits until a job's rate allows one more call.
+func (a *Agent) permit(ctx context.Context, job uint64) error {
+	granted := make(chan struct{})
+	a.post(func() {
+		if k := a.known[job]; k != nil && k.permits.take(granted, time.Now()) { // an unknown job's leases are revoked
+			a.askPermits(job)
+		}
+	})
+	select {
+	case <-granted:
+		return nil
+	case <-ctx.Done():
+	}
+	a.post(func() {
+		if k := a.known[job]; k != nil {
+			k.permits.waiting = slices.DeleteFunc(k.permits.waiting, func(c chan struct{}) bool { return c == granted })
+		}
+	})
+	return context.Cause(ctx)
+}
+
+// askPermits asks the leader for the permits of a job's waiting calls.
+func (a *Agent) askPermits(job uint64) {
+	if n := len(a.known[job].permits.waiting); n > 0 && a.machine.Attached() {
+		a.link.queue(func(r *pb.SessionRequest) { r.Permits = append(r.Permits, &pb.Permits{Job: job, Calls: uint32(n)}) })
+	}
+}
+
+// receivePermits hands out the permits of a message, and asks for the missing ones. It also repeats the
+// requests that may be lost: with an earlier session, or while the job had no lease here.
+func (a *Agent) receivePermits(r *pb.SessionResponse) {
+	for _, p := range r.GetPermits() {
+		if k := a.known[p.GetJob()]; k != nil {
+			k.permits.add(int(p.GetCalls()), time.Now())
+			a.askPermits(p.GetJob())
+		}
+	}
+	if r.GetAttached() != nil {
+		for job := range a.known {
+			a.askPermits(job)
+		}
+	}
+	for _, grant := range r.GetGrants() {
+		if job := grant.GetRange().GetJob(); a.known[job] != nil {
+			a.askPermits(job)
+		}
+	}
+}

@@ -25,6 +25,9 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 		col.Retain()
 		return col, nil
 	}
+	if col.DataType().ID() == arrow.NULL {
+		return array.MakeArrayOfNull(memory.DefaultAllocator, to, col.Len()), nil
+	}
 	switch t := to.(type) {
 	case *arrow.StringType:
 		if !isText(col.DataType()) {
@@ -54,19 +57,26 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 		if fixed, ok := col.(*array.FixedSizeList); ok && to.ID() == arrow.LIST {
 			return castFixed(ctx, fixed, to.(*arrow.ListType))
 		}
-		if col.DataType().ID() == to.ID() && fixedSize(col.DataType()) == fixedSize(to) {
+		if col.DataType().ID() == to.ID() && FixedSize(col.DataType()) == FixedSize(to) {
 			return castNested(ctx, col, t.(arrow.NestedType))
+		}
+		if list, ok := col.(array.ListLike); ok && FixedSize(to) > 0 {
+			return castToArrays(ctx, list, to.(*arrow.FixedSizeListType))
 		}
 	case *arrow.StructType:
 		if from, ok := col.DataType().(*arrow.StructType); ok && slices.EqualFunc(from.Fields(), t.Fields(), sameName) {
 			return castNested(ctx, col, t)
 		}
+		if wider := withFieldsOf(col, t); wider != nil {
+			defer wider.Release()
+			return castNested(ctx, wider, t)
+		}
 	}
 	return compute.CastToType(ctx, col, to)
 }
 
-// fixedSize returns the length of an array type; 0 for other types.
-func fixedSize(t arrow.DataType) int32 {
+// FixedSize returns the length of an array type; 0 for other types.
+func FixedSize(t arrow.DataType) int32 {
 	if fixed, ok := t.(*arrow.FixedSizeListType); ok {
 		return fixed.Len()
 	}
@@ -181,6 +191,30 @@ func mapRows[T any](col arrow.Array, to arrow.DataType, value func(row int) T) a
 }
 
 func sameName(a, b arrow.Field) bool { return sqlname.Equal(a.Name, b.Name) }
+
+// withFieldsOf returns structs with the fields of another type, matched by name. New fields are NULL. It
+// returns nil if a field would be lost, or if the values are no structs.
+func withFieldsOf(col arrow.Array, to *arrow.StructType) arrow.Array {
+	from, ok := col.DataType().(*arrow.StructType)
+	if !ok {
+		return nil
+	}
+	d, fields, found := col.Data(), to.Fields(), 0
+	children := make([]arrow.ArrayData, len(fields))
+	for i, f := range fields {
+		children[i] = array.NewNull(d.Offset() + d.Len()).Data()
+		if at, ok := from.FieldIdx(f.Name); ok {
+			children[i], found = d.Children()[at], found+1
+		}
+		fields[i].Type = children[i].DataType()
+	}
+	if found < from.NumFields() {
+		return nil
+	}
+	data := array.NewData(arrow.StructOf(fields...), d.Len(), d.Buffers(), children, d.NullN(), d.Offset())
+	defer data.Release()
+	return array.MakeFromData(data)
+}
 
 // castFixed converts lists of a fixed size to ordinary lists. A NULL list keeps no elements.
 func castFixed(ctx context.Context, c *array.FixedSizeList, to *arrow.ListType) (arrow.Array, error) {

@@ -79,9 +79,9 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 		}
 		return notingEncoder{&rowEncoder{w: w, row: lineRow}, o, hasBreaks, noteBreaks}, nil
 	case pb.Format_FORMAT_PARQUET:
-		schema = storedSchema(schema, f, o)
-		e, err := newParquetEncoder(w, schema, o)
-		return storingEncoder{e, schema}, err
+		stored := storedSchema(schema, f, o)
+		e, err := newParquetEncoder(w, schema, stored, o)
+		return storingEncoder{e, stored}, err
 	case pb.Format_FORMAT_ARROW:
 		if schema = storedSchema(schema, f, o); !o.ArrowFile {
 			return storingEncoder{ipc.NewWriter(w, ipc.WithSchema(schema)), schema}, nil

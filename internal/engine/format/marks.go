@@ -2,6 +2,7 @@ package format
 
 import (
 	"encoding/json"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -171,6 +172,7 @@ func FieldType(f arrow.Field) string {
 }
 
 // WithMarksOf returns a field of a Parquet file with those marks of its recorded Arrow field that fit it.
+// The size of a recorded array counts as a mark.
 func WithMarksOf(stored, recorded arrow.Field) arrow.Field {
 	if children, theirs := childrenOf(stored.Type), childrenOf(recorded.Type); len(children) > 0 && len(children) == len(theirs) {
 		for i := range children {
@@ -178,7 +180,11 @@ func WithMarksOf(stored, recorded arrow.Field) arrow.Field {
 		}
 		stored.Type = withChildren(stored.Type, children)
 	}
-	if mark := reader.MarkOf(recorded); fits(mark, stored.Type) {
+	mark := reader.MarkOf(recorded)
+	if size := FixedSize(recorded.Type); size > 0 {
+		mark = fmt.Sprintf("[%d]", size)
+	}
+	if fits(mark, stored.Type) {
 		return withMark(stored, mark)
 	}
 	return stored

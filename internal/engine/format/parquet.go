@@ -77,7 +77,8 @@ const parquetMagic = "PAR1"
 type parquetEncoder struct {
 	w        io.Writer
 	schema   *arrow.Schema
-	leaves   [][]*schema.Column // the Parquet columns of each field
+	leaves   [][]*schema.Column  // the Parquet columns of each field
+	arrays   map[int]arrow.Field // the given fields whose arrays keep their sizes, by index
 	threads  int
 	codec    compress.Compression
 	maxRows  int64  // of a row group
@@ -91,13 +92,18 @@ type parquetEncoder struct {
 	written  int64                  // bytes
 }
 
-func newParquetEncoder(w io.Writer, stored *arrow.Schema, o EncoderOptions) (*parquetEncoder, error) {
+func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOptions) (*parquetEncoder, error) {
 	if geo, own := geoMetadata(stored), stored.Metadata(); geo != "" && own.FindKey("geo") < 0 {
 		stored = arrow.NewSchema(stored.Fields(), new(arrow.NewMetadata(append([]string{"geo"}, own.Keys()...), append([]string{geo}, own.Values()...))))
 	}
 	e := &parquetEncoder{
 		w: w, schema: stored, leaves: make([][]*schema.Column, stored.NumFields()), threads: o.Threads,
-		codec: codecs[o.Parquet.GetCompression()], maxRows: rowGroupRows, maxBytes: rowGroupBytes,
+		codec: codecs[o.Parquet.GetCompression()], maxRows: rowGroupRows, maxBytes: rowGroupBytes, arrays: map[int]arrow.Field{},
+	}
+	for k, field := range given.Fields() {
+		if hasArrays(field) {
+			e.arrays[k] = field
+		}
 	}
 	if rows := int64(o.Parquet.GetRowGroupSize()); rows > 0 {
 		e.maxRows, e.maxBytes = rows, largestRowGroup
@@ -119,6 +125,7 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 	if batch.NumRows() == 0 {
 		return nil
 	}
+	e.noteNullArrays(batch)
 	rowBytes := uint64(0)
 	for _, col := range batch.Columns() {
 		rowBytes += max(col.Data().SizeInBytes(), 1<<10)/uint64(col.Len()) + 1 // small arrays cost more than their data
@@ -313,6 +320,9 @@ func moveRowGroups(footer *metadata.FileMetaData, distance int64) {
 func (e *parquetEncoder) Close() error {
 	e.startRowGroup()
 	if err := e.drain(0); err != nil {
+		return err
+	}
+	if err := e.recordArrays(); err != nil {
 		return err
 	}
 	e.annotateIntervals()

@@ -57,7 +57,7 @@ func (s storage) field(f arrow.Field) arrow.Field {
 		children[i] = s.field(children[i])
 	}
 	if fixed, ok := f.Type.(*arrow.FixedSizeListType); ok && s.parquet { // the writer can't write a NULL array
-		f.Type = arrow.ListOfField(children[0])
+		f.Type, f.Metadata = arrow.ListOfField(children[0]), arrow.Metadata{} // see recordArrays
 		return withMark(f, fmt.Sprintf("[%d]", fixed.Len()))
 	}
 	f.Type = withChildren(f.Type, children)
@@ -293,6 +293,7 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 			lost = "is stored in nanoseconds, and read in microseconds"
 		case isGeometry(f) && reader.MarkOf(f) == "" && crsOf(f) != nil:
 			lost = "is read without its coordinate system"
+		case IsTensor(f): // see WithTensors
 		case extension != "" && !isGeometry(f):
 			lost = fmt.Sprintf("is read as %s, without its type %.60q", kindOf(name), extension)
 		}

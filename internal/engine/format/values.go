@@ -124,6 +124,9 @@ func decimals(c *array.Decimal128) appender {
 // AppendJSONFloat appends a number as JSON. NaN and the infinities become null.
 func AppendJSONFloat(b []byte, f float64) []byte { return appendFloat(b, f, 64, asJSON) }
 
+// AppendJSONFloat32 is AppendJSONFloat with only the digits that a FLOAT needs.
+func AppendJSONFloat32(b []byte, f float64) []byte { return appendFloat(b, f, 32, asJSON) }
+
 // appendFloat appends the shortest text that reads back as f, as DuckDB does.
 func appendFloat(b []byte, f float64, bits int, s style) []byte {
 	switch a := math.Abs(f); {

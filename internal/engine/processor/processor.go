@@ -119,6 +119,8 @@ type Part struct {
 	FromRow, ToRow int64
 	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns; none if it can't be read.
 	Floats func() []string
+	// Recorded returns the Arrow fields that a Parquet file's writer has recorded. It may be nil.
+	Recorded func() []arrow.Field
 }
 
 // Read is a batch's share of the outputs of earlier stages.

@@ -42,6 +42,7 @@ type builder struct {
 	field   arrow.Field
 	kind    kind
 	width   int // of a value in bytes; 0 if values vary in size
+	size    int // of a list; 0 for any
 	// children are a struct's fields, a list's elements, or the entries of a map: a struct of
 	// key and value.
 	children []*builder
@@ -125,7 +126,7 @@ func newBuilder(name, typ string, column *Column, o *Options) *builder {
 	return b
 }
 
-// nest makes the children of a nested type. A list of a fixed size becomes an ordinary list.
+// nest makes the children of a nested type.
 func (b *builder) nest() {
 	child := func(name, typ string) arrow.Field {
 		b.children = append(b.children, newBuilder(name, typ, b.column, b.options))
@@ -133,7 +134,11 @@ func (b *builder) nest() {
 	}
 	switch n := ParseNested(b.typ); n.Kind {
 	case "LIST":
-		b.kind, b.field.Type = kindList, arrow.ListOfField(child("l", n.Types[0]))
+		if fixed, ok := b.field.Type.(*arrow.FixedSizeListType); ok {
+			b.kind, b.size, b.field.Type = kindList, int(fixed.Len()), arrow.FixedSizeListOfField(fixed.Len(), child("", n.Types[0]))
+		} else {
+			b.kind, b.field.Type = kindList, arrow.ListOfField(child("l", n.Types[0]))
+		}
 	case "MAP":
 		child("entries", "STRUCT(key "+n.Types[0]+", value "+n.Types[1]+")")
 		entries := b.children[0]
@@ -152,7 +157,7 @@ func (b *builder) nest() {
 // exact reports whether the builder's values need no cast to have their type.
 func (b *builder) exact() bool {
 	inexact := func(child *builder) bool { return !child.exact() }
-	return (b.kind != kindText || b.typ == "VARCHAR") && ParseNested(b.typ).Size == "" && !slices.ContainsFunc(b.children, inexact)
+	return (b.kind != kindText || b.typ == "VARCHAR") && !slices.ContainsFunc(b.children, inexact)
 }
 
 // reset starts a new batch, with room for one that is as large as the last.
@@ -250,7 +255,10 @@ func (b *builder) appendNull() {
 			child.appendNull()
 		}
 	default:
-		b.ends = append(b.ends, b.ends[len(b.ends)-1])
+		for range b.size { // a NULL array has elements too
+			b.children[0].appendNull()
+		}
+		b.ends = append(b.ends, b.ends[len(b.ends)-1]+int32(b.size))
 	}
 }
 
@@ -279,7 +287,7 @@ func (b *builder) truncate(rows int) {
 // finish returns the values and starts a new batch.
 func (b *builder) finish() arrow.ArrayData {
 	buffers := []*memory.Buffer{b.validity()}
-	if b.ends != nil {
+	if b.ends != nil && b.size == 0 {
 		buffers = append(buffers, memory.NewBufferWithAllocator(arrow.Int32Traits.CastToBytes(b.ends), b.spareEnds))
 	}
 	if b.kind == kindBoolean {

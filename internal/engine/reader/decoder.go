@@ -72,6 +72,7 @@ type Options struct {
 	Zone *time.Location
 	// Fallback, if set, gets each JSON value that doesn't fit its type, and may return another text
 	// for it. It also parses BLOB and INTERVAL, for which it returns the value's bytes in Arrow.
+	// With a Fallback, NaN is NULL in all types but floats.
 	Fallback func(typ string, text []byte, quoted bool) ([]byte, bool)
 }
 
@@ -194,6 +195,9 @@ func NewDecoder(o Options) *Decoder {
 
 // leaves returns how many values a NULL takes.
 func (b *builder) leaves() int {
+	if b.size > 0 {
+		return 1 + min(b.size*b.children[0].leaves(), maxPadding)
+	}
 	n := 1
 	if b.kind == kindStruct {
 		for _, child := range b.children {

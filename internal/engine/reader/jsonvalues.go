@@ -4,8 +4,8 @@ import (
 	"bytes"
 	"encoding/binary"
 	"math/bits"
+	"regexp"
 	"slices"
-	"strconv"
 )
 
 // jsonNode appends JSON values to a builder.
@@ -19,7 +19,6 @@ type jsonNode struct {
 
 	fields  *jsonObject // of a STRUCT
 	element *jsonNode   // of a list, or the value of a MAP
-	size    int         // of a list; 0 for any
 }
 
 func newJSONNode(b, root *builder, key string) *jsonNode {
@@ -33,7 +32,6 @@ func newJSONNode(b, root *builder, key string) *jsonNode {
 		n.fields = newJSONObject(fields, nil, b.column.Closed)
 		n.fields.column = b.column
 	case kindList:
-		n.size, _ = strconv.Atoi(ParseNested(b.typ).Size)
 		n.element = newJSONNode(b.children[0], root, "")
 	case kindMap:
 		n.element = newJSONNode(b.children[0].children[1], root, "")
@@ -72,8 +70,11 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 		}
 		text = s.scratch
 	}
+	if n.kind != kindFloat && n.options.Fallback != nil {
+		text = withoutNaN(text, n.kind == kindJSON || punctuation[first])
+	}
 	switch {
-	case first == 'n':
+	case text[0] == 'n':
 	case n.column.Guessed && n.kind == kindText && (n.options.Closed || n.column.Closed || n.typ != "VARCHAR"):
 		// As strings, numbers would compare and print differently.
 		s.misfit(n, text, "JSON")
@@ -85,6 +86,22 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 		s.misfit(n, text, n.wider(text))
 	}
 	return s.null(n, end)
+}
+
+var stringOrNonFinite = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|NaN|-?Infinity`)
+
+// withoutNaN replaces NaN with null, for a type other than a float. A value that stays JSON also
+// loses its infinities.
+func withoutNaN(value []byte, staysJSON bool) []byte {
+	if !bytes.Contains(value, []byte("NaN")) && !(staysJSON && bytes.Contains(value, []byte("Infinity"))) {
+		return value
+	}
+	return stringOrNonFinite.ReplaceAllFunc(value, func(token []byte) []byte {
+		if token[0] == '"' {
+			return token
+		}
+		return []byte("null")
+	})
 }
 
 // tinyJSONNumber returns the bits of a DOUBLE or BIGINT, and its size, if text begins with a

@@ -6,6 +6,8 @@ import (
 	"io"
 	"os"
 
+	"github.com/apache/arrow-go/v18/parquet"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -76,14 +78,7 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	switch {
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
-		p.Floats = func() []string {
-			file, err := r.options.open(f.GetPath())
-			if err != nil {
-				return nil
-			}
-			defer file.Close()
-			return format.ParquetFloats(io.NewSectionReader(file, 0, f.GetSizeBytes()))
-		}
+		p.Floats, p.Recorded = fromFooter(r, f, format.ParquetFloats), fromFooter(r, f, format.ParquetFields)
 	case r.input.Format == pb.Format_FORMAT_FILES:
 		p.ToRow = 1
 	case r.input.Format == pb.Format_FORMAT_ARROW: // has records only
@@ -99,6 +94,18 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 		}
 	}
 	return p
+}
+
+// fromFooter returns a function that reads a list from a Parquet file; an empty one if it can't be opened.
+func fromFooter[T any](r *Reader, f *pb.Fragment, read func(parquet.ReaderAtSeeker) []T) func() []T {
+	return func() []T {
+		file, err := r.options.open(f.GetPath())
+		if err != nil {
+			return nil
+		}
+		defer file.Close()
+		return read(section(file, f.GetSizeBytes()))
+	}
 }
 
 // splitBytes estimates how many bytes a split reads.

@@ -3,10 +3,8 @@ package source
 import (
 	"cmp"
 	"crypto/sha256"
-	"encoding/base64"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/parquet"
@@ -176,11 +174,7 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 	if known, ok := s.shapes.Load(footer); ok {
 		return known.(*Shape), nil
 	}
-	recorded := arrow.NewSchema(nil, nil)
-	if stream, err := format.ReadArrowStream(base64.NewDecoder(base64.StdEncoding, strings.NewReader(encoded))); err == nil {
-		recorded = stream.Schema()
-	}
-	shape := s.shapeOf(arrowSchemaOf(schema), recorded, metadata.Keys())
+	shape := s.shapeOf(arrowSchemaOf(schema), format.RecordedSchema(metadata), metadata.Keys())
 	shape.Plain = isPlain(schema)
 	shape = s.shared(stored, shape)
 	s.shapes.Store(footer, shape)

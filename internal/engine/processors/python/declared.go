@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
+	"regexp"
 	"strconv"
 	"strings"
 
@@ -68,7 +69,7 @@ func newDeclared(t *talk) (*declared, error) {
 	request, in := readAs(t.columns, t.attempt.TimeZone)
 	decoder, err := request.Decoder(in)
 	d := &declared{talk: t, reader: decoder}
-	d.write, d.skip = d.convert, t.skipResult
+	d.write, d.skip, d.typed = d.convert, t.skipResult, true
 	return d, err
 }
 
@@ -119,12 +120,32 @@ func (d declaredTables) WriteRecords(table arrow.RecordBatch) error {
 	return d.Output.WriteRecords(array.NewRecordBatch(schema, columns, table.NumRows()))
 }
 
+var arraySize = regexp.MustCompile(`\[\d+\]`)
+
+// family returns the name of a type without the sizes of its arrays and the widths of its floats.
+func family(t arrow.DataType) string {
+	return arraySize.ReplaceAllString(strings.ReplaceAll(format.TypeName(t), "FLOAT", "DOUBLE"), "[]")
+}
+
+// infinities counts the infinite floats at any depth. A cast to FLOAT adds one for each number that is too large.
+func infinities(values arrow.ArrayData) (n int) {
+	for _, child := range values.Children() {
+		n += infinities(child)
+	}
+	float := format.Floats(array.MakeFromData(values))
+	for i := 0; float != nil && i < values.Len(); i++ {
+		if math.IsInf(float(i), 0) {
+			n++
+		}
+	}
+	return n
+}
+
 // column converts values to a declared type. Values of another type take the way of a record's
 // results, through JSON, so the same values fit.
 func (d declaredTables) column(values arrow.Array, from arrow.Field, column *pb.Column, to arrow.Field) (arrow.Array, error) {
-	has, wants := format.TypeName(from.Type), format.TypeName(to.Type)
-	if (has == wants || strings.ReplaceAll(has, "FLOAT", "DOUBLE") == wants) && !to.Metadata.Equal(reader.JSONText) {
-		if same, err := format.Cast(d.ctx, values, to.Type); err == nil {
+	if family(from.Type) == family(to.Type) && !to.Metadata.Equal(reader.JSONText) {
+		if same, err := format.Cast(d.ctx, values, to.Type); err == nil && infinities(same.Data()) <= infinities(values.Data()) {
 			return same, nil
 		}
 	}

@@ -27,6 +27,8 @@ type jsonLines struct {
 	write func(lines []byte) (int, error)
 	skip  func(result []byte, why error) error // reports a bad result
 	lines []byte
+	// typed means that the lines become columns, which can hold NaN and infinity.
+	typed bool
 }
 
 var errHalfPair = errors.New("a text has half of a surrogate pair, which is no character")
@@ -47,7 +49,7 @@ func (j *jsonLines) add(pickles []byte) error {
 		if j.halfPair {
 			return j.skip(row.appendJSON(nil), errHalfPair)
 		}
-		j.lines = append(row.appendJSON(j.lines), '\n')
+		j.lines = append(row.appendText(j.lines, j.typed), '\n')
 		if j.shape == nil {
 			return nil
 		}
@@ -78,25 +80,30 @@ type undeclared struct {
 
 func newUndeclared(t *talk) *undeclared {
 	u := &undeclared{attempt: t.attempt, out: t.out}
-	u.shape, u.write, u.skip = &shape{}, u.spool, t.skipResult
+	u.shape, u.write, u.skip, u.typed = &shape{}, u.spool, t.skipResult, true
 	return u
 }
 
-func (u *undeclared) spool(lines []byte) (int, error) {
+func (u *undeclared) spool(lines []byte) (_ int, err error) {
 	if u.bytes += len(lines); u.bytes <= spoolBytes {
 		u.memory = append(u.memory, bytes.Clone(lines))
 		return len(lines), nil
 	}
 	if u.file == nil {
-		folder, err := u.attempt.TempDir()
-		if err == nil {
-			u.file, err = os.CreateTemp(folder, "results")
-		}
-		if err != nil {
+		if u.file, err = spoolFile(u.attempt); err != nil {
 			return 0, err
 		}
 	}
 	return u.file.Write(lines)
+}
+
+// spoolFile creates a file for results that are held back.
+func spoolFile(a *processor.Attempt) (*os.File, error) {
+	folder, err := a.TempDir()
+	if err != nil {
+		return nil, err
+	}
+	return os.CreateTemp(folder, "results")
 }
 
 func (u *undeclared) finish() error {

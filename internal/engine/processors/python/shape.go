@@ -1,6 +1,8 @@
 package python
 
 import (
+	"math"
+	"math/bits"
 	"strconv"
 	"strings"
 
@@ -16,6 +18,9 @@ const (
 	maxFields = 200
 	// maxNesting is how many levels of a column have types. Deeper values become JSON.
 	maxNesting = 20
+	// maxArray is the largest size of an array type, and maxTensor the most numbers in nested arrays.
+	// Larger arrays become lists, in which a NULL takes no room.
+	maxArray, maxTensor = 99_999, 1 << 20
 	// maxDigits is the precision of the widest DECIMAL.
 	maxDigits = 38
 	// doubleDigits is how many decimal digits a DOUBLE always keeps.
@@ -33,6 +38,12 @@ type shape struct {
 	// Huge says that an int exceeds BIGINT, and Long that a number is not exact as a DOUBLE.
 	Huge bool `json:",omitempty"`
 	Long bool `json:",omitempty"`
+	// NaN says that a value is NaN. It has no kind, because pandas uses it for missing values of any type.
+	NaN bool `json:",omitempty"`
+	// Dtypes has a bit for the dtype of each number.
+	Dtypes uint16 `json:",omitempty"`
+	// Size is the length of all numpy arrays; anySize if they differ, or if a value is a list.
+	Size int `json:",omitempty"`
 	// Opaque says that the values exceed maxFields or maxNesting.
 	Opaque bool     `json:",omitempty"`
 	Item   *shape   `json:",omitempty"` // of lists
@@ -41,8 +52,21 @@ type shape struct {
 	index map[string]*shape // Fields by name
 }
 
+const anySize = -1
+
 // observe adds a value at a level of nesting; a row has level 0.
 func (s *shape) observe(v *value, level int) {
+	switch v.kind {
+	case kindArray:
+		s.observeArray(v, level)
+		return
+	case kindFloat, kindInt:
+		if v.kind == kindFloat && v.dtype == 0 && math.IsNaN(v.float()) {
+			s.NaN = true
+			return
+		}
+		s.Dtypes |= 1 << v.dtype
+	}
 	s.Kinds |= v.kind
 	switch {
 	case s.Opaque:
@@ -58,6 +82,7 @@ func (s *shape) observe(v *value, level int) {
 	case v.kind&(kindList|kindDict) != 0 && level > maxNesting:
 		s.Opaque = true
 	case v.kind == kindList:
+		s.Size = anySize
 		for i := range v.items {
 			s.item().observe(&v.items[i], level+1)
 		}
@@ -69,9 +94,32 @@ func (s *shape) observe(v *value, level int) {
 	}
 }
 
+func (s *shape) observeArray(v *value, level int) {
+	s.Kinds |= kindList
+	if s.addSize(v.length()); v.length() > maxArray || len(v.text)/v.dtype.width() > maxTensor {
+		s.Size = anySize
+	}
+	var element value
+	for i := range v.length() {
+		element = v.element(i)
+		if s.item().observe(&element, level+1); element.kind == kindFloat {
+			return // the other floats have the same shape
+		}
+	}
+}
+
+func (s *shape) addSize(size int) {
+	if s.Size == 0 {
+		s.Size = size
+	} else if size != 0 && size != s.Size {
+		s.Size = anySize
+	}
+}
+
 // unite adds the values of another shape.
 func (s *shape) unite(other *shape, level int) {
-	s.Kinds |= other.Kinds
+	s.Kinds, s.Dtypes, s.NaN = s.Kinds|other.Kinds, s.Dtypes|other.Dtypes, s.NaN || other.NaN
+	s.addSize(other.Size)
 	s.Whole, s.Scale = max(s.Whole, other.Whole), max(s.Scale, other.Scale)
 	s.Huge, s.Long, s.Opaque = s.Huge || other.Huge, s.Long || other.Long, s.Opaque || other.Opaque
 	if other.Item != nil {
@@ -134,6 +182,12 @@ func (s *shape) typeName() string {
 	name, known := scalarTypes[s.Kinds]
 	switch {
 	case s.Opaque:
+	case s.NaN && only(kindInt) && !s.Long:
+		return "DOUBLE"
+	case only(kindInt|kindFloat) && s.numpyType() != "":
+		return s.numpyType()
+	case s.Kinds == kindList && s.Size > 0:
+		return s.item().typeName() + "[" + strconv.Itoa(s.Size) + "]"
 	case s.Kinds == kindList:
 		return s.item().typeName() + "[]"
 	case s.Kinds == kindDict:
@@ -152,6 +206,14 @@ func (s *shape) typeName() string {
 		return "DOUBLE"
 	}
 	return "JSON"
+}
+
+// numpyType returns the type of numbers that all have one dtype; otherwise "".
+func (s *shape) numpyType() string {
+	if t := bits.TrailingZeros16(s.Dtypes); s.Dtypes == 1<<t && t < len(dtypes) {
+		return dtypes[t].name
+	}
+	return ""
 }
 
 // structName returns the type of dicts: a STRUCT if DuckDB can use the keys as names, else JSON.

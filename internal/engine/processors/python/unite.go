@@ -21,6 +21,9 @@ func Unite(ctx context.Context, a *processor.Attempt, in processor.Input, out pr
 	if len(in.Parts) == 0 {
 		return nil
 	}
+	if in.Parts[0].Records != nil {
+		return uniteTables(ctx, a, in, out)
+	}
 	var all shape
 	parts := make([]processor.Part, len(in.Parts))
 	for i, part := range in.Parts {

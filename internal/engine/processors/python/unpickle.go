@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
-	"math"
 	"math/big"
 	"slices"
 	"unicode/utf8"
@@ -118,12 +117,7 @@ func (d *decoder) number(op byte) bool {
 	case 0x8b: // LONG4
 		d.long(d.take(d.size(4)))
 	case 'G': // BINFLOAT
-		bits := binary.BigEndian.Uint64(d.take(8))
-		if f := math.Float64frombits(bits); math.IsNaN(f) || math.IsInf(f, 0) {
-			d.push(value{})
-		} else {
-			d.push(value{kind: kindFloat, n: int64(bits)})
-		}
+		d.push(value{kind: kindFloat, n: int64(binary.BigEndian.Uint64(d.take(8)))})
 	default:
 		return false
 	}
@@ -257,6 +251,10 @@ func (d *decoder) tuple(first int) {
 			d.stack = append(d.stack[:first], value{kind: k, text: pair[1].text})
 			return
 		}
+	}
+	if v, ok := arrayOf(d.stack[first:]); ok {
+		d.stack = append(d.stack[:first], v)
+		return
 	}
 	d.stack = slices.Insert(d.stack, first, value{kind: kindList})
 	d.fill(first+1, kindList)

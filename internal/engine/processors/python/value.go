@@ -27,6 +27,7 @@ const (
 	kindDelta
 	kindList
 	kindDict
+	kindArray // of numpy; its text has the numbers, and its items are its sizes
 )
 
 // kindText are the kinds that JSON writes as their text in quotes.
@@ -42,6 +43,7 @@ var tags = map[string]kind{
 type value struct {
 	kind  kind
 	depth uint16  // of nesting
+	dtype dtype   // of an array, or of a number from one
 	n     int64   // a bool, an int that fits, or the bits of a float
 	text  []byte  // every other scalar; of an int, nil if it fits n
 	items []value // of a list; of a dict, each key (a str) and then its value
@@ -50,8 +52,13 @@ type value struct {
 // isInt64 reports whether the value is an int that n holds.
 func (v *value) isInt64() bool { return v.kind == kindInt && v.text == nil }
 
-// appendJSON appends the value as JSON. Numbers keep all their digits.
-func (v *value) appendJSON(b []byte) []byte {
+func (v *value) float() float64 { return math.Float64frombits(uint64(v.n)) }
+
+// appendJSON appends the value as JSON. Numbers keep all their digits. NaN and infinity become null.
+func (v *value) appendJSON(b []byte) []byte { return v.appendText(b, false) }
+
+// appendText is appendJSON, but with nonFinite it writes NaN and Infinity, as package reader reads them.
+func (v *value) appendText(b []byte, nonFinite bool) []byte {
 	switch {
 	case v.kind == kindNone:
 		return append(b, "null"...)
@@ -60,7 +67,9 @@ func (v *value) appendJSON(b []byte) []byte {
 	case v.isInt64():
 		return strconv.AppendInt(b, v.n, 10)
 	case v.kind == kindFloat:
-		return format.AppendJSONFloat(b, math.Float64frombits(uint64(v.n)))
+		return v.appendFloat(b, nonFinite)
+	case v.kind == kindArray:
+		return v.appendArray(b, nonFinite)
 	case v.kind == kindInt || v.kind == kindDecimal:
 		return append(b, v.text...)
 	case v.kind == kindBytes:
@@ -77,9 +86,34 @@ func (v *value) appendJSON(b []byte) []byte {
 		if i > 0 {
 			b = append(b, separators[i%2])
 		}
-		b = v.items[i].appendJSON(b)
+		b = v.items[i].appendText(b, nonFinite)
 	}
 	return append(b, brackets[1])
+}
+
+func (v *value) appendFloat(b []byte, nonFinite bool) []byte {
+	switch f := v.float(); {
+	case nonFinite && math.IsNaN(f):
+		return append(b, "NaN"...)
+	case nonFinite && math.IsInf(f, 1):
+		return append(b, "Infinity"...)
+	case nonFinite && math.IsInf(f, -1):
+		return append(b, "-Infinity"...)
+	case v.dtype == dtypeFloat32:
+		return format.AppendJSONFloat32(b, f)
+	default:
+		return format.AppendJSONFloat(b, f)
+	}
+}
+
+func (v *value) appendArray(b []byte, nonFinite bool) []byte {
+	var element value
+	separator := byte('[')
+	for i := range v.length() {
+		element = v.element(i)
+		b, separator = element.appendText(append(b, separator), nonFinite), ','
+	}
+	return append(b, ']')
 }
 
 // plainText returns the value as a key: JSON, but without quotes around a text.

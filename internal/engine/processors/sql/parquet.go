@@ -19,6 +19,10 @@ import (
 // parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
 // before and after that the files are unchanged.
 func (r *run) parquet(ctx context.Context) error {
+	isArray := func(c *pb.Column) bool { return reader.ParseNested(c.GetType()).Size != "" }
+	if recorded := r.in.Parts[0].Recorded; recorded != nil && !r.in.Mixed && slices.ContainsFunc(r.columns, isArray) {
+		r.noteTensors(recorded())
+	}
 	if slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole }) && format.Find(r.in.Columns, rowNumber) != nil {
 		return r.records(ctx) // the files' column hides DuckDB's
 	}

@@ -100,6 +100,7 @@ func (r *run) records(ctx context.Context) error {
 	if stream.Schema() == nil {
 		return r.empty(ctx)
 	}
+	r.noteTensors(stream.Schema().Fields())
 	columns := r.columns
 	if len(columns) == 0 {
 		columns = columnsOf(stream.Schema())

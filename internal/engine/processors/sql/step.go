@@ -70,6 +70,7 @@ type run struct {
 	out     processor.Output
 	columns []*pb.Column
 	request *format.Request // how the text was read; nil for other input
+	tensors []arrow.Field   // the input's columns with a shape
 	places  placeQueue      // of the records that the query Table has not yet written
 }
 
@@ -177,7 +178,20 @@ func (r *run) query(ctx context.Context, i *instance) error {
 	return nil
 }
 
+// noteTensors finds the tensors among the input's fields.
+func (r *run) noteTensors(fields []arrow.Field) {
+	for _, f := range fields {
+		if format.IsTensor(f) {
+			r.tensors = append(r.tensors, f)
+		}
+	}
+}
+
 func (r *run) write(batch arrow.RecordBatch) error {
+	if len(r.tensors) > 0 {
+		batch = format.WithTensors(batch, r.tensors)
+		defer batch.Release()
+	}
 	if r.q.step.GetQuery() == Table { // which keeps the order of the records
 		batch = placedBatch{batch, r.places.take(batch.NumRows())}
 	}

@@ -1,0 +1,140 @@
+package format
+
+import (
+	"bytes"
+	"context"
+	"encoding/base64"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/bitutil"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/apache/arrow-go/v18/parquet"
+	"github.com/apache/arrow-go/v18/parquet/file"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
+)
+
+// An array is a list of a fixed size, and a tensor is an array with a shape in its field's metadata.
+// Parquet has only lists, so its readers take sizes and shapes from the Arrow schema in the footer.
+
+const schemaKey = "ARROW:schema"
+
+// RecordedSchema returns the Arrow schema in the metadata of a Parquet file; an empty one if there is none.
+func RecordedSchema(footer metadata.KeyValueMetadata) *arrow.Schema {
+	if encoded := footer.FindValue(schemaKey); encoded != nil {
+		if stream, err := ReadArrowStream(base64.NewDecoder(base64.StdEncoding, strings.NewReader(*encoded))); err == nil {
+			return stream.Schema()
+		}
+	}
+	return arrow.NewSchema(nil, nil)
+}
+
+// ParquetFields returns the fields that a Parquet file's writer has recorded; none if the file can't be read.
+func ParquetFields(in parquet.ReaderAtSeeker) []arrow.Field {
+	defer recoverMalformed(new(error))
+	pf, err := file.NewParquetReader(in)
+	if err != nil {
+		return nil
+	}
+	return RecordedSchema(pf.MetaData().KeyValueMetadata()).Fields()
+}
+
+func hasArrays(f arrow.Field) bool {
+	return AnyField(f, func(f arrow.Field) bool { return FixedSize(f.Type) > 0 })
+}
+
+// noteNullArrays gives up the sizes of a column with a NULL array. Many versions of pyarrow can't
+// read such a column.
+func (e *parquetEncoder) noteNullArrays(batch arrow.RecordBatch) {
+	for k := range e.arrays {
+		if anyValues(batch.Column(k), func(c arrow.Array) bool { return arrow.IsNested(c.DataType().ID()) && c.NullN() > 0 }) {
+			delete(e.arrays, k)
+		}
+	}
+}
+
+// recordArrays puts the sizes of arrays and the shapes of tensors into the footer.
+func (e *parquetEncoder) recordArrays() error {
+	if len(e.arrays) == 0 {
+		return nil
+	}
+	recorded := RecordedSchema(e.footer.KeyValueMetadata())
+	fields := recorded.Fields()
+	if len(fields) == 0 { // the schema exceeds the reader's limits
+		return nil
+	}
+	for k, given := range e.arrays {
+		fields[k] = withSizesOf(fields[k], given)
+	}
+	var stream bytes.Buffer
+	err := ipc.NewWriter(&stream, ipc.WithSchema(arrow.NewSchema(fields, new(recorded.Metadata())))).Close()
+	*e.footer.KeyValueMetadata().FindValue(schemaKey) = base64.StdEncoding.EncodeToString(stream.Bytes())
+	return err
+}
+
+// withSizesOf returns a stored field with arrays where the given field has them.
+func withSizesOf(stored, given arrow.Field) arrow.Field {
+	children, theirs := childrenOf(stored.Type), childrenOf(given.Type)
+	if len(children) == 0 || len(children) != len(theirs) {
+		return stored
+	}
+	for i := range children {
+		children[i] = withSizesOf(children[i], theirs[i])
+	}
+	stored.Type = withChildren(stored.Type, children)
+	if size := FixedSize(given.Type); size > 0 {
+		stored.Type, stored.Metadata = arrow.FixedSizeListOfField(size, children[0]), given.Metadata
+	}
+	return stored
+}
+
+// IsTensor reports whether a field has Arrow's type for tensors of one shape.
+func IsTensor(f arrow.Field) bool {
+	name, _ := f.Metadata.GetValue(extensionKey)
+	return name == "arrow.fixed_shape_tensor" && FixedSize(f.Type) > 0
+}
+
+// WithTensors returns a query's records with the shapes of its input's tensors. DuckDB drops them. A
+// column gets the shape of the tensor with the same name and type.
+func WithTensors(batch arrow.RecordBatch, tensors []arrow.Field) arrow.RecordBatch {
+	fields := batch.Schema().Fields()
+	for i, f := range fields {
+		if at := slices.IndexFunc(tensors, func(t arrow.Field) bool { return t.Name == f.Name && TypeName(t.Type) == TypeName(f.Type) }); at >= 0 {
+			fields[i].Metadata = tensors[at].Metadata
+		}
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), batch.Columns(), batch.NumRows())
+}
+
+// castToArrays converts lists to arrays. It fails for a list of another size.
+func castToArrays(ctx context.Context, c array.ListLike, to *arrow.FixedSizeListType) (arrow.Array, error) {
+	values, err := Cast(ctx, c.ListValues(), to.Elem())
+	if err != nil {
+		return nil, err
+	}
+	defer values.Release()
+	padding := array.MakeArrayOfNull(memory.DefaultAllocator, to.Elem(), int(to.Len()))
+	rows, valid := []arrow.Array{array.NewSlice(padding, 0, 0)}, make([]byte, bitutil.BytesForBits(int64(c.Len())))
+	for i := range c.Len() {
+		row := padding
+		if c.IsValid(i) {
+			from, end := c.ValueOffsets(i)
+			if end-from != int64(to.Len()) {
+				return nil, fmt.Errorf("a list has %d values instead of %d", end-from, to.Len())
+			}
+			bitutil.SetBit(valid, i)
+			row = array.NewSlice(values, from, end)
+			defer row.Release()
+		}
+		rows = append(rows, row)
+	}
+	all, err := array.Concatenate(rows, memory.DefaultAllocator)
+	if err != nil {
+		return nil, err
+	}
+	return array.MakeFromData(array.NewData(to, c.Len(), []*memory.Buffer{memory.NewBufferBytes(valid)}, []arrow.ArrayData{all.Data()}, c.NullN(), 0)), nil
+}

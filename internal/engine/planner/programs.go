@@ -118,9 +118,15 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if out.ununited() && b.nextReadsJSON() {
 		step.Json, out.format = true, pb.Format_FORMAT_JSON
 	}
+	if steps := b.current.GetSteps(); b.flow.varies && len(steps) > 0 && lastOf(steps).GetUnite() != nil {
+		b.current.Steps = steps[:len(steps)-1] // this function takes the tables as they come, so the two overlap
+	}
 	b.add(&pb.Step{Needs: needs.OfSpec(s), Processor: &pb.Step_Python{Python: step}}, api.PythonProcessor(step.GetOptions()), out)
 	if err := b.addSideTables(ctx, true); err != nil {
 		return err
+	}
+	if !out.python && len(columns) == 0 { // the calls of one batch may return different types
+		b.add(uniteStep(), "", flow{format: pb.Format_FORMAT_ARROW, varies: b.spec.GetFollow() == nil})
 	}
 	if !python.Converts(columns) {
 		b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, out)
@@ -152,10 +158,18 @@ func (f flow) ununited() bool {
 
 // unite gives undeclared results of a Python function one schema in each batch of the current stage.
 func (b *builder) unite() {
-	if b.flow.ununited() {
-		b.add(&pb.Step{Processor: &pb.Step_Unite{Unite: &pb.UniteStep{}}}, "", records(nil))
+	if b.flow.ununited() || b.flow.varies && len(b.current.GetSteps()) == 0 {
+		b.add(uniteStep(), "", records(nil))
 	}
 }
+
+// uniteAll gives undeclared results of a Python function one schema for the whole job.
+func (b *builder) uniteAll() {
+	b.collect("one batch: the columns of all batches are united (`columns` declares them)")
+	b.unite()
+}
+
+func uniteStep() *pb.Step { return &pb.Step{Processor: &pb.Step_Unite{Unite: &pb.UniteStep{}}} }
 
 // declared returns the columns that a stage declares; nil if there are none.
 func (b *builder) declared(ctx context.Context, s *pb.Stage) ([]*pb.Column, error) {

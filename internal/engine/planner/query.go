@@ -188,7 +188,9 @@ func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) err
 		if err := b.queryable(ctx); err != nil {
 			return err
 		}
-		b.collect("one batch: the columns of all batches are united (`columns` declares them)")
+		b.uniteAll()
+		return nil
+	case b.flow.varies:
 		b.unite()
 		return nil
 	case b.isRecords(), !duckdb.Built && !b.flow.isText():

@@ -22,6 +22,9 @@ func (b *builder) sink(ctx context.Context) error {
 		b.leaveSharedCalls()
 	}
 	want := b.resultFormat(files != nil)
+	if b.flow.varies && want != pb.Format_FORMAT_JSON && files.GetName() == "" {
+		b.uniteAll()
+	}
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
 		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
 	}

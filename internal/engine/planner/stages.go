@@ -23,6 +23,8 @@ type flow struct {
 	// python means that the records are results of a Python function that is called per record.
 	// Without columns, they are bytes until a UniteStep converts them.
 	python bool
+	// varies means that the records are undeclared tables of a Python function. Each batch has its own columns.
+	varies bool
 	// table means that no step has read the files of a table yet.
 	table bool
 	// members and unread are for the query that reads files of text: see SqlStep.

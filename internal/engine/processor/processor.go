@@ -39,7 +39,8 @@ func (f StepFunc) Run(ctx context.Context, a *Attempt, in Input, out Output) err
 // Close has nothing to free.
 func (StepFunc) Close() error { return nil }
 
-// Records is a stream of Arrow record batches with one schema. A batch is valid until the next one is
+// Records is a stream of Arrow record batches. They have one schema, unless they are a Python function's
+// undeclared tables. A batch is valid until the next one is
 // requested, unless the reader retains it. The stream ends after its first error.
 type Records = iter.Seq2[arrow.RecordBatch, error]
 

@@ -30,7 +30,7 @@ def each(t):
         yield batch
         yield batch
 def nothing(t): print(t.num_rows)
-def wrong(t): return {"n": 1}
+def wrong(t): return 1
 def late(t):
     yield t
     return t["no such column"]
@@ -63,7 +63,7 @@ func TestBatches(t *testing.T) {
 		})
 	}
 	f.stage = "wrong"
-	f.fails(in, retryable, "it returned a value of type dict; return a pyarrow.Table")
+	f.fails(in, retryable, "it returned a value of type int; return a pyarrow.Table")
 	f.stage = "late"
 	f.fails(in, retryable, "KeyError", "in late\n    return t[")
 }
@@ -73,7 +73,7 @@ func TestNumpyValues(t *testing.T) {
 	f := module(t, "import numpy as np\ndef parse(line): return {'v': eval(line)}", nil)
 	for python, want := range map[string]string{
 		`np.int64(5)`: `5`, `np.float32(1.5)`: `1.5`, `np.float64("nan")`: `null`, `np.bool_(True)`: `true`, `np.str_("a")`: `"a"`,
-		`np.array([[1, 2], [3, 4]])`: `[[1,2],[3,4]]`, `np.datetime64("2026-01-02T03:04:05")`: `"2026-01-02T03:04:05"`,
+		`np.array([[1, 2], [3, 4]])`: `[[1,2],[3,4]]`, `np.datetime64("2026-01-02T03:04:05")`: `"2026-01-02 03:04:05"`,
 		`np.datetime64("NaT")`: `null`, `np.uint64(2**64-1)`: `18446744073709551615`,
 	} {
 		f.gives(lines(python), `{"v":`+want+"}\n")

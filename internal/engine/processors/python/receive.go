@@ -5,19 +5,13 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"strings"
 
-	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
-
-	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 )
 
 // openResults chooses how the function's results reach the output.
 func (t *talk) openResults() error {
-	t.results, t.tables = &jsonLines{write: t.out.Write, skip: t.skipResult}, &sameColumns{Output: t.out, talk: t}
+	t.results, t.tables = &jsonLines{write: t.out.Write, skip: t.skipResult}, t.out
 	if len(t.columns) > 0 {
 		d, err := newDeclared(t)
 		t.results, t.tables = d, declaredTables{t.out, d}
@@ -40,8 +34,8 @@ func (t *talk) passOn() error {
 		return held.each(t.results.add)
 	}
 	err := held.err
-	if err == nil {
-		err = command.CopyArrow(held.reader(), t.tables)
+	for streams := (&io.LimitedReader{R: held.reader(), N: held.valid}); err == nil && streams.N > 0; {
+		err = command.CopyArrow(streams, t.tables)
 	}
 	if err != nil {
 		return fmt.Errorf("pass on the result of %s: %w", t.called, err)
@@ -53,9 +47,6 @@ func (t *talk) finishResults() error {
 	if err := t.passOn(); err != nil {
 		return err
 	}
-	if s, ok := t.tables.(*sameColumns); ok && s.schema != nil && !s.written {
-		return t.out.WriteRecords(processor.None(s.schema))
-	}
 	return t.results.finish()
 }
 
@@ -66,44 +57,6 @@ func (t *talk) closeResults() {
 	if u, ok := t.results.(*undeclared); ok {
 		u.close()
 	}
-}
-
-// sameColumns gives the tables of all calls in a batch the columns of the first one that has rows.
-type sameColumns struct {
-	processor.Output
-	talk    *talk
-	schema  *arrow.Schema
-	written bool
-}
-
-// WriteRecords writes a table that has rows.
-func (s *sameColumns) WriteRecords(table arrow.RecordBatch) error {
-	if !s.written {
-		s.schema = table.Schema()
-	}
-	if table.NumRows() == 0 {
-		return nil
-	}
-	s.written = true
-	columns, same := make([]arrow.Array, table.NumCols()), int(table.NumCols()) == s.schema.NumFields()
-	for i := 0; same && i < len(columns); i++ {
-		var err error
-		columns[i], err = format.Cast(s.talk.ctx, table.Column(i), s.schema.Field(i).Type)
-		same = err == nil && table.ColumnName(i) == s.schema.Field(i).Name
-	}
-	if !same {
-		return processor.Fatal("%s returned the columns (%s), and then (%s): return the same types in each call, or declare them with --columns",
-			s.talk.called, listColumns(s.schema), listColumns(table.Schema()))
-	}
-	return s.Output.WriteRecords(array.NewRecordBatch(s.schema, columns, table.NumRows()))
-}
-
-func listColumns(schema *arrow.Schema) string {
-	var columns []string
-	for _, f := range schema.Fields() {
-		columns = append(columns, f.Name+" "+format.TypeName(f.Type))
-	}
-	return strings.Join(columns, ", ")
 }
 
 // spool holds the results of one request until the answer says how much of them is valid. Pieces
@@ -124,10 +77,7 @@ func (s *spool) add(piece []byte) {
 		return
 	}
 	if s.file == nil && s.err == nil {
-		var folder string
-		if folder, s.err = s.tempDir(); s.err == nil {
-			s.file, s.err = os.CreateTemp(folder, "results")
-		}
+		s.file, s.err = spoolFile(s.tempDir)
 	}
 	if s.err == nil {
 		_, s.err = s.file.Write(piece)

@@ -90,7 +90,7 @@ func (u *undeclared) spool(lines []byte) (_ int, err error) {
 		return len(lines), nil
 	}
 	if u.file == nil {
-		if u.file, err = spoolFile(u.attempt); err != nil {
+		if u.file, err = spoolFile(u.attempt.TempDir); err != nil {
 			return 0, err
 		}
 	}
@@ -98,8 +98,8 @@ func (u *undeclared) spool(lines []byte) (_ int, err error) {
 }
 
 // spoolFile creates a file for results that are held back.
-func spoolFile(a *processor.Attempt) (*os.File, error) {
-	folder, err := a.TempDir()
+func spoolFile(tempDir func() (string, error)) (*os.File, error) {
+	folder, err := tempDir()
 	if err != nil {
 		return nil, err
 	}

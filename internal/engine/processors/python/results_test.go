@@ -239,7 +239,7 @@ func TestDeclaredColumnsAreChecked(t *testing.T) {
 	}
 	f.bad, f.most = nil, 0
 	f.fails(lines(`row {"c0": 9.99}`), fatal, "parse of clean.py: the column \"c0\" has \"9.99\", which doesn't fit the type INTEGER")
-	if !Converts(slices.Delete(columns, 15, 16)) || Converts([]*pb.Column{{Type: "INTEGER[2]"}}) || Converts([]*pb.Column{{Type: "STRUCT(a UUID)[]"}}) {
+	if !Converts(slices.Delete(columns, 15, 16)) || Converts([]*pb.Column{{Type: "UUID[2]"}}) || Converts([]*pb.Column{{Type: "STRUCT(a UUID)[]"}}) {
 		t.Error("only rare types are left to DuckDB")
 	}
 }

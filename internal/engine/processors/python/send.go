@@ -191,7 +191,7 @@ func (c *cutter) cutBatches() error {
 			c.placeBadLines(part, s.count)
 			rows.Retain()
 			if s.all, s.count, from = append(s.all, part), s.count+part.count, from+part.count; s.count == size {
-				err = c.flush(s)
+				err = c.flushSpans(s)
 				s = &spans{attempt: c.attempt, in: c.in, schema: rows.Schema()}
 			}
 		}
@@ -207,6 +207,14 @@ func (c *cutter) cutBatches() error {
 		s.schema = format.SchemaOf(format.LineColumns())
 	} else if s.schema == nil {
 		s.schema = format.SchemaOf(c.in.Columns)
+	}
+	return c.flushSpans(s)
+}
+
+func (c *cutter) flushSpans(s *spans) error {
+	if err := s.unite(c.ctx); err != nil {
+		s.release()
+		return err
 	}
 	return c.flush(s)
 }

@@ -40,11 +40,37 @@ func uniteTables(ctx context.Context, a *processor.Attempt, in processor.Input, 
 	}
 	for table, err := range format.InputRecords(ctx, a, in) {
 		if err == nil && table.NumRows() > 0 {
-			err = all.write(ctx, table, schema, out)
+			if table, err = all.convert(ctx, table, schema); err == nil {
+				err = out.WriteRecords(table)
+			}
 		}
 		if err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// unite gives the records for one call one schema. They differ if they come from several calls of an
+// earlier function.
+func (s *spans) unite(ctx context.Context) error {
+	if !slices.ContainsFunc(s.all, func(part span) bool { return !part.Schema().Equal(s.schema) }) {
+		return nil
+	}
+	all := &union{index: map[string]int{}}
+	for _, part := range s.all {
+		if _, err := all.add(part); err != nil {
+			return err
+		}
+	}
+	s.schema = all.schema()
+	for i, part := range s.all {
+		table, err := all.convert(ctx, part, s.schema)
+		if err != nil {
+			return err
+		}
+		part.Release()
+		s.all[i].RecordBatch = table
 	}
 	return nil
 }
@@ -111,13 +137,13 @@ func (u *union) schema() *arrow.Schema {
 	return arrow.NewSchema(u.fields, nil)
 }
 
-// write writes a table in the united schema.
-func (u *union) write(ctx context.Context, table arrow.RecordBatch, schema *arrow.Schema, out processor.Output) (err error) {
+// convert returns a table in the united schema.
+func (u *union) convert(ctx context.Context, table arrow.RecordBatch, schema *arrow.Schema) (_ arrow.RecordBatch, err error) {
 	columns := make([]arrow.Array, schema.NumFields())
 	for i, name := range format.Distinct(table.Schema()) {
 		if at := u.index[name]; hasValue(table.Column(i)) {
 			if columns[at], err = format.Cast(ctx, table.Column(i), u.fields[at].Type); err != nil {
-				return processor.Fatal("a Python function returned the column %q in several types, and %s can't hold all values (%v): return one type, or declare it with --columns",
+				return nil, processor.Fatal("a Python function returned the column %q in several types, and %s can't hold all values (%v): return one type, or declare it with --columns",
 					name, format.TypeName(u.fields[at].Type), err)
 			}
 		}
@@ -127,7 +153,7 @@ func (u *union) write(ctx context.Context, table arrow.RecordBatch, schema *arro
 			columns[i] = array.MakeArrayOfNull(memory.DefaultAllocator, schema.Field(i).Type, int(table.NumRows()))
 		}
 	}
-	return out.WriteRecords(array.NewRecordBatch(schema, columns, table.NumRows()))
+	return array.NewRecordBatch(schema, columns, table.NumRows()), nil
 }
 
 // widerField returns a field for the values of two fields. Its type is nil if there is none.
@@ -249,7 +275,7 @@ func (h *heldTables) hold(table arrow.RecordBatch) (err error) {
 // spill appends a table to the file, as an Arrow stream of its own.
 func (h *heldTables) spill(table arrow.RecordBatch) (_ processor.Records, err error) {
 	if h.file == nil {
-		if h.file, err = spoolFile(h.attempt); err != nil {
+		if h.file, err = spoolFile(h.attempt.TempDir); err != nil {
 			return nil, err
 		}
 	}

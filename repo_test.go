@@ -116,7 +116,7 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 var mayImport = map[string][]string{
 	"cmd":               {"internal/cli", "worker"},
 	"examples":          {"cmd", "worker", "api"},
-	"internal/cli":      append([]string{"internal/runner", "internal/view", "internal/web", "internal/embedded"}, processes...),
+	"internal/cli":      append([]string{"internal/runner", "internal/view", "internal/web", "internal/embedded", "internal/placeholder"}, processes...),
 	"internal/web":      {"internal/view", "internal/identity", "api"},
 	"internal/view":     {"api"},
 	"internal/runner":   append([]string{"internal/embedded", "internal/view"}, processes...),
@@ -124,23 +124,24 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/store", "internal/sqlname", "api"},
+	"internal/engine": {"internal/store", "internal/sqlname", "internal/placeholder", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
-	"internal/joblog":     {"internal/store", "api"},
-	"internal/store":      {"api"},
-	"internal/gossip":     {"internal/connlimit", "api"},
-	"internal/identity":   {"internal/mtls", "internal/connlimit", "api"},
-	"internal/telemetry":  {"internal/identity", "internal/connlimit"},
-	"internal/connlimit":  {},
-	"internal/supervisor": {},
-	"internal/factsv1":    {"api"},
-	"internal/protolist":  {},
-	"internal/sqlname":    {},
-	"api":                 {"internal/mtls", "internal/sqlname"},
-	"internal/mtls":       {},
+	"internal/joblog":      {"internal/store", "api"},
+	"internal/store":       {"api"},
+	"internal/gossip":      {"internal/connlimit", "api"},
+	"internal/identity":    {"internal/mtls", "internal/connlimit", "api"},
+	"internal/telemetry":   {"internal/identity", "internal/connlimit"},
+	"internal/connlimit":   {},
+	"internal/supervisor":  {},
+	"internal/factsv1":     {"api"},
+	"internal/protolist":   {},
+	"internal/sqlname":     {},
+	"api":                  {"internal/mtls", "internal/sqlname", "internal/placeholder"},
+	"internal/placeholder": {},
+	"internal/mtls":        {},
 }
 
 var (

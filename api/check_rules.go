@@ -51,7 +51,7 @@ func (c *checker) exclusive(hint string, fields ...presence) {
 	}
 }
 
-const sourceHint = "one of files, stdin, records, range and kafka"
+const sourceHint = "one of files, stdin, records, range, lists and kafka"
 
 func (c *checker) source(spec *pb.JobSpec) {
 	s, lacking := spec.GetSource(), LacksInput(spec)
@@ -61,7 +61,8 @@ func (c *checker) source(spec *pb.JobSpec) {
 	}
 	kinds := []presence{
 		{"source.files", len(s.GetFiles()) > 0}, {"source.stdin", s.GetStdin()},
-		{"source.records", len(s.GetRecords()) > 0}, {"source.range", s.GetRange() != nil}, {"source.kafka", s.GetKafka() != nil},
+		{"source.records", len(s.GetRecords()) > 0}, {"source.range", s.GetRange() != nil},
+		{"source.lists", len(s.GetLists()) > 0}, {"source.kafka", s.GetKafka() != nil},
 	}
 	if lacking {
 		c.add("source", "is empty", sourceHint)
@@ -72,6 +73,7 @@ func (c *checker) source(spec *pb.JobSpec) {
 	c.exclusive("keep one", kinds...)
 	c.files(s)
 	c.inline(s)
+	c.lists(spec)
 	c.csv(s)
 	c.recordStart(s)
 	if s.GetFormat() == pb.Format_FORMAT_FILES {

@@ -23,6 +23,8 @@ const (
 	MaxCommandBytes      = 1 << 20
 	MaxFiles             = 100_000
 	MaxInlineBytes       = 1 << 20
+	MaxLists             = 100
+	MaxCombinations      = 1_000_000_000 // of the values of a source's lists
 	MaxRecordBytes       = 1 << 30
 	MaxOkExits           = 256
 	MaxExitStatus        = 255
@@ -91,6 +93,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.JobSpec.priority":              {MinPriority, MaxPriority, 0},
 		"millrace.v1.JobSpec.weight":                {MinWeight, MaxWeight, 0},
 		"millrace.v1.Source.files":                  {0, MaxFiles, MaxPathBytes},
+		"millrace.v1.Source.lists":                  {0, MaxLists, 0},
 		"millrace.v1.Source.max_record_bytes":       {1, MaxRecordBytes, 0},
 		"millrace.v1.IntegerRange.from":             {math.MinInt64, inf, 0},
 		"millrace.v1.IntegerRange.to":               {math.MinInt64, inf, 0},

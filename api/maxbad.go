@@ -2,6 +2,7 @@ package api
 
 import (
 	"fmt"
+	"math"
 	"strconv"
 	"strings"
 
@@ -45,8 +46,12 @@ func ParseMaxBad(s string) (MaxBad, error) {
 
 const maxBadHint = "a number of records such as 100, or a percentage such as 1%"
 
-// MaxBadOf returns the limit of a job that has passed Check.
+// MaxBadOf returns the limit of a job that has passed Check. By default, a job that runs a program for each
+// record has no limit.
 func MaxBadOf(spec *pb.JobSpec) MaxBad {
+	if spec.GetLimits().GetMaxBad() == "" && HasRuns(spec, RunsPerRecord) {
+		return MaxBad{Records: math.MaxInt64}
+	}
 	m, _ := ParseMaxBad(spec.GetLimits().GetMaxBad()) // Check has validated it
 	return m
 }

@@ -76,6 +76,7 @@ func (c *checker) stages(spec *pb.JobSpec) {
 	all = firstStages(all)
 	for i, stage := range all {
 		c.stage(stage.at, stage.Stage)
+		c.runs(stage.at, spec, stage.Stage)
 		c.stageName(spec, all, i)
 		c.reads(spec, all, i)
 		c.repeat(spec, stage)

@@ -14,7 +14,7 @@ import (
 // of the first query becomes the source.
 func HasInput(spec *pb.JobSpec) bool {
 	s := spec.GetSource()
-	return len(s.GetFiles()) > 0 || s.GetStdin() || len(s.GetRecords()) > 0 || s.GetRange() != nil || s.GetKafka() != nil
+	return len(s.GetFiles()) > 0 || s.GetStdin() || len(s.GetRecords()) > 0 || s.GetRange() != nil || len(s.GetLists()) > 0 || s.GetKafka() != nil
 }
 
 // LacksInput reports whether a job has no input, though it needs one. Only the planner knows

@@ -128,6 +128,10 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.
 	help := output.New(a.stdout, nil)
 	root.SetOut(help)
+	args, err = jobflags.ProtectLists(root, args)
+	if err != nil {
+		return a.report(usage("%w", err))
+	}
 	root.SetArgs(protectComments(args))
 	cmd, err := root.ExecuteContextC(ctx)
 	return a.report(a.endReports(ctx, cmd, cmp.Or(err, help.Err())))

@@ -36,7 +36,10 @@ Choose one way to process the input:
               also select filename. A query can name its files itself, as in
               FROM 'orders/*.parquet' JOIN 'users.csv', and then needs no input.
   --command   A program that runs for each file or batch. Quotes work as in a
-              shell, but pipes and variables need --shell.
+              shell, but pipes and variables need --shell. {} stands for the
+              file's path, for a line with --each-line, or for a value after
+              :::. As in GNU parallel, there are {.}, {/}, {//}, {/.} and {#}.
+              {1} and {name} select a list or a column; {{}} is a literal {}.
   --python    A Python function that gets each record as a dict (a str for plain
               text). It returns a record or None, or yields several records.
   --function  A Go function that is compiled into this binary.
@@ -65,6 +68,11 @@ const runExample = `  # Count requests by status
 
   # Count the words in each file, four files at a time
   millrace run -j 4 --command 'wc -w' 'books/**/*.txt'
+
+  # Run a program for each file, for each line, and for each combination
+  millrace run --command 'convert {} -resize 50% small/{/}' 'photos/*.jpg'
+  millrace run --each-line -j 50 --command 'curl -s {}' urls.txt
+  millrace run --command './simulate {1} {2}' ::: 1 2 3 ::: small large
 
   # Write one output file per input file
   millrace run --shell --command 'sort | uniq -c' 'books/**/*.txt' \

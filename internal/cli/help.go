@@ -31,7 +31,7 @@ var runGroups = []flagGroup{
 	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "input-compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "store", "key"}},
 	{"Inspect the job", []string{"explain", "stats", "events", "quiet", "name", "help"}},
-	{"Run a program (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
+	{"Run a program (--command)", []string{"each-line", "shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
 	{"Call a Python function (--python)", []string{"python-arg", "threads", "python-batches", "size", "python-format", "python-interpreter"}},
 	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},
 	{"Tune resources and batch sizes (automatic by default)", []string{"slots", "cpus", "gpus", "gpu-devices", "rate", "max-memory", "concurrency",

@@ -29,7 +29,7 @@ func TestMistakesInCommandsNameWhatHelps(t *testing.T) {
 		}
 	}
 	for command, help := range map[string]string{
-		"grep two": "--ok-exit 0,1", "wc | sort": "add --shell", "wc {}": "$MILLRACE_FILE", "wc --nope": "arguments", "A=1 wc": "--env",
+		"grep two": "--ok-exit 0,1", "wc | sort": "add --shell", "{} -l": "first word", "wc --nope": "arguments", "A=1 wc": "--env",
 		"./private.sh": "chmod +x", "./dos.sh": "carriage return", "./env.sh": "carriage return", "./lost.sh": "interpreter",
 	} {
 		w.wantHelp(help, "--command", command, "a.txt")
@@ -38,7 +38,7 @@ func TestMistakesInCommandsNameWhatHelps(t *testing.T) {
 
 func TestMistakesInPathsNameWhatHelps(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.txt": "one\n", "a.txt.gz": "this is plain text\n", "job.yaml": "input: a.txt\nsql: FROM input\n"})
-	for path, help := range map[string]string{"a.txt.gz": "--input-compression none", "s3://b/x": "s3:// is not supported", ":::": "without :::", "~/*.txt": "$HOME"} {
+	for path, help := range map[string]string{"a.txt.gz": "--input-compression none", "s3://b/x": "s3:// is not supported", "::::": "--each-line", "~/*.txt": "$HOME"} {
 		w.wantHelp(help, "--command", "cat", path)
 	}
 	w.wantHelp("s3:// is not supported", "--command", "cat", "a.txt", "-o", "s3://b/out")

@@ -368,7 +368,11 @@ func (r *reporter) printProblems() {
 		view.WriteFailure(stderr, "the job", job.GetFailure(), reword)
 		view.WriteHints(stderr, view.FailureHint(job.GetFailure(), r.spec), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.uploadHint(), r.retryHint())
 	}
-	if !r.options.quiet || r.hasBadRecords() {
+	switch {
+	case r.options.quiet && !r.hasBadRecords():
+	case len(r.spec.GetStages()) == 1 && api.HasRuns(r.spec, api.RunsPerRecord) && r.spec.Stages[0].GetColumns() == "":
+		view.WriteFailedRuns(stderr, job.GetStats(), r.lettersHint())
+	default:
 		view.WriteSetAside(stderr, job.GetStats(), r.lettersHint())
 	}
 	if r.hasBadRecords() && job.GetState() == pb.JobState_JOB_STATE_DONE {

@@ -225,6 +225,9 @@ func (r *run) inlineStdin(ctx context.Context) error {
 		}
 	}
 	s.Files, s.Stdin, s.Records = nil, false, strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
+	if api.HasRuns(r.spec, api.RunsPerRecord) {
+		return nil
+	}
 	if r.spec.Batch == nil {
 		r.spec.Batch = &pb.Batching{}
 	}

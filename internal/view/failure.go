@@ -1,8 +1,10 @@
 package view
 
 import (
+	"cmp"
 	"fmt"
 	"io"
+	"regexp"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -39,10 +41,33 @@ func WriteSetAside(to io.Writer, stats *pb.JobStats, hint string) {
 	}
 	fmt.Fprintf(to, "millrace: %s set aside; %s\n", Count(bad, "bad record was", "bad records were"), Plain(hint))
 	WriteBadRecords(to, stats.GetSkipped())
+	writeUnlisted(to, stats)
+}
+
+// writeUnlisted counts the bad records that the statistics don't list.
+func writeUnlisted(to io.Writer, stats *pb.JobStats) {
+	bad := stats.GetCounters().GetRecordsSkipped()
 	if shown := int64(len(stats.GetSkipped())); shown > 0 && shown < bad {
 		fmt.Fprintf(to, "  and %s more\n", Grouped(bad-shown))
 	}
 }
+
+// WriteFailedRuns is WriteSetAside for a job whose only stage runs a program for each record. Each line has
+// the values of a run and how it ended.
+func WriteFailedRuns(to io.Writer, stats *pb.JobStats, hint string) {
+	failed := stats.GetCounters().GetRecordsSkipped()
+	if failed == 0 {
+		return
+	}
+	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))
+	for _, bad := range stats.GetSkipped() {
+		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(commandName.ReplaceAllString(bad.GetReason(), "")))
+	}
+	writeUnlisted(to, stats)
+}
+
+// commandName matches the start of a program's failure.
+var commandName = regexp.MustCompile(`^the command "([^"\\]|\\.)*" `)
 
 // WriteBadRecords writes one line for each bad record.
 func WriteBadRecords(to io.Writer, records []*pb.BadRecord) {

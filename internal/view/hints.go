@@ -14,10 +14,14 @@ import (
 var (
 	// shellSyntax matches a word that needs a shell to work: a pipe, && or a redirection.
 	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
-	// placeholder matches GNU parallel's {}, {.}, {/}, {//} and {/.} at the start of a word or file name.
-	placeholder = regexp.MustCompile(`[\s/]\{/{0,2}\.?\}`)
-	// usesBraces matches programs that interpret {} themselves.
-	usesBraces = regexp.MustCompile(`\b(xargs|find|parallel|jq|[gm]?awk|perl|python3?)\b`)
+	// ownBraces matches a {} that is probably meant for the program itself.
+	ownBraces = regexp.MustCompile(`(\bxargs\b.* -[Ii] ?['"]?|\s-exec(dir)?\s.*[^{]|\s(=|//)\s+)\{\}`)
+	// innerScript matches a placeholder inside the script of a shell that the command starts.
+	innerScript = regexp.MustCompile(`\b(ba|da|z)?sh -\w*c +('[^']*[^'{$]|"[^"]*[^"{$])\{\w*[/.]*\}`)
+	// unsupported matches the placeholders of GNU parallel that Millrace lacks.
+	unsupported = regexp.MustCompile(`\{%\}|\{=.*=\}`)
+	// readsOneLine matches a script that reads one line into a variable, and then uses a variable.
+	readsOneLine = regexp.MustCompile(`^\s*(IFS=\S* +)?read\s[^;&\n]+[;&\n]+[^;&|\n]*\$[^;\n]*;?\s*$`)
 	// usageError matches the messages that programs typically print for wrong arguments.
 	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
 )
@@ -27,8 +31,8 @@ var (
 func CommandHint(spec *pb.JobSpec) string {
 	for _, stage := range api.Stages(spec) {
 		line := stage.GetCommand()
-		if found := placeholder.FindString(line); found != "" && !usesBraces.MatchString(line) {
-			return found[1:] + ` is not replaced: the program gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`
+		if hint := runsHint(line, api.RunsOf(spec, stage)); hint != "" {
+			return hint
 		}
 		if stage.GetCommandOptions().GetShell() {
 			continue
@@ -44,6 +48,22 @@ func CommandHint(spec *pb.JobSpec) string {
 	return ""
 }
 
+// runsHint describes a likely mistake about placeholders, or about how often a command runs.
+func runsHint(line string, runs api.Runs) string {
+	switch {
+	case runs == api.RunsPerBatch && readsOneLine.MatchString(line):
+		return "read takes only the first line of each file or batch: to run a program for each line, use --each-line, with {} for the line"
+	case runs == api.RunsPerBatch:
+	case ownBraces.MatchString(line):
+		return "{} is replaced before the program starts, and standard input is empty: write {{}} for braces that the program should get"
+	case innerScript.MatchString(line):
+		return "a value becomes part of the inner shell's script, where it can run commands: use --shell instead of sh -c"
+	case unsupported.MatchString(line):
+		return unsupported.FindString(line) + " is not replaced: the placeholders are {}, {.}, {/}, {//}, {/.}, {#}, {1} and {name}"
+	}
+	return ""
+}
+
 // FailureHint suggests what to do after a job has failed, such as adding --max-bad. It returns "" if it
 // has no advice. The spec may be nil.
 func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
@@ -51,10 +71,11 @@ func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
 	switch status, mistake := f.GetExitStatus(), CommandHint(spec); {
 	case status > 0 && mistake != "":
 		return mistake
+	case api.HasRuns(spec, api.RunsPerRecord):
 	case status == 1 && f.GetDetail() == "" && strings.Contains(f.GetMessage(), "the command "):
 		return "if status 1 is not an error, as with grep when nothing matches, add --ok-exit 0,1"
-	case status > 0 && usageError.MatchString(f.GetDetail()):
-		return `check the program's arguments: it gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`
+	case status > 0 && usageError.MatchString(f.GetDetail()) && !api.HasRuns(spec, api.RunsPerFile):
+		return "check the program's arguments: it gets the file on standard input; for its path, write {}"
 	case strings.Contains(f.GetMessage(), " crashed a worker "):
 		return "that worker's log has the details; in a query, look for very deep JSON and deeply nested expressions"
 	case f.GetAfterSource():

@@ -348,7 +348,7 @@ func input(from *source.Reader, lease *pb.Lease, job *pb.JobContext, reads []pro
 		return in
 	}
 	in.Format, in.Csv, in.Columns, in.Documents = collectedFormat(lease, job), nil, nil, false
-	in.Parts, in.RecordStart = nil, ""
+	in.Parts, in.RecordStart, in.Files = nil, "", false
 	if i := slices.IndexFunc(reads, func(read processor.Read) bool { return read.Table == "" }); i >= 0 {
 		in.Parts = reads[i].Parts
 	}

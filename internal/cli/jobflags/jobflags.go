@@ -44,6 +44,10 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	if f.countGiven(Processors...) > max(f.countGiven("mapper", "reducer"), 1) {
 		return nil, errors.New("use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file")
 	}
+	lists, args, err := takeLists(args)
+	if err != nil {
+		return nil, err
+	}
 	query, args, err := f.takeQuery(args)
 	if err != nil {
 		return nil, err
@@ -55,10 +59,13 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 		}
 		f.fromFile, args = true, args[1:]
 	}
-	if len(args) > 0 {
+	if len(args) > 0 && len(lists) > 0 {
+		return nil, fmt.Errorf("%q comes before :::, but a job has either files or lists: put the whole command in quotes, as in --command 'gzip {}' ::: a b", args[0])
+	}
+	if len(args)+len(lists) > 0 {
 		// The arguments replace the job file's input. The file's format options still apply.
 		s := ensureSource(spec)
-		s.Files, s.Stdin, s.Records, s.Range = args, false, nil, nil
+		s.Files, s.Stdin, s.Records, s.Range, s.Lists = args, false, nil, nil, lists
 	}
 	return f.finish(&Job{Spec: spec, Query: query, Warning: f.jobFileAsInput(args)})
 }
@@ -72,6 +79,9 @@ func (f *Flags) ParseInput(paths []string) (*Job, error) {
 func (f *Flags) finish(job *Job) (*Job, error) {
 	spec := job.Spec
 	f.apply(spec)
+	if f.anyGiven("each-line") && api.LacksInput(spec) && stdinHasData() {
+		ensureSource(spec).Stdin = true
+	}
 	if err := takeCopy(job); err != nil {
 		return nil, err
 	}
@@ -91,6 +101,12 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 		return nil, f.translate(job.Query.placed(faults))
 	}
 	return job, nil
+}
+
+// stdinHasData reports whether standard input is a pipe or a file, and not a terminal.
+func stdinHasData() bool {
+	info, err := os.Stdin.Stat()
+	return err == nil && info.Mode()&os.ModeCharDevice == 0
 }
 
 // jobFileAsInput returns a warning if the job's only input file is itself a valid job file. For example,

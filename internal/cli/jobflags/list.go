@@ -71,7 +71,7 @@ func (f *Flags) countGiven(names ...string) int {
 
 func (f *Flags) processors() {
 	f.text("sql", "stages[].sql", "query", "run a SQL query, or the one in a .sql file; FROM input reads the whole input, FROM batch one batch at a time").inStages(onlyStage)
-	f.text("command", "stages[].command", "program", "run a program for each file or batch, with the records on its standard input").inStages(onlyStage)
+	f.text("command", "stages[].command", "program", "run a program for each file or batch; it reads standard input, or gets the file's path for {}").inStages(onlyStage)
 	f.text("python", "stages[].python", "FILE.py:FUNCTION", "call a Python function for each record").inStages(onlyStage)
 	f.text("function", "stages[].function", "name", "call a Go function that is compiled into this binary").inStages(onlyStage)
 	f.mapReduce()
@@ -173,6 +173,7 @@ func (f *Flags) AddSharing() {
 }
 
 func (f *Flags) command() {
+	f.field("each-line", "stages[].command_options.each_line", "run the program once for each line or record, with its values for {}, {1} or {name}").inStages(mapperStages)
 	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format", "parquet", "files").inStages(mapperStages)
 	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default lines)", "parquet", "files").inStages(commandStages)
 	flag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", parseStatuses).inStages(commandStages)

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/placeholder"
 )
 
 // mapReduce adds --mapper and --reducer, which run programs as Hadoop Streaming does.
@@ -20,7 +21,7 @@ func shellCommand(text string) (string, error) {
 	if strings.TrimSpace(text) == "" {
 		return "", errors.New("the command is empty")
 	}
-	return text, nil
+	return placeholder.Escape(text), nil // Hadoop has no placeholders
 }
 
 // mapReduceStages returns a job's mapper stage and reducer stage. If they are missing, it creates both,

@@ -70,6 +70,12 @@ func (f *Flags) displayName(path string) string {
 	if strings.HasPrefix(path, "source.files[") {
 		return "a path"
 	}
+	if strings.HasPrefix(path, "source.lists[") {
+		return "a value after " + listMark
+	}
+	if path == "source.lists" && !f.fromFile {
+		return "the lists after " + listMark
+	}
 	var exact, related []string
 	fallback, field := path, listIndex.ReplaceAllString(path, "")
 	for _, known := range Fields() {

@@ -83,6 +83,15 @@ func (r Request) copyOutput(ctx context.Context, in processor.Input, part proces
 	return r.Copy(ctx, in, out)
 }
 
+// WithoutHeader returns the start of a program's CSV without its first record, if that names the columns.
+func WithoutHeader(start []byte, columns []string) []byte {
+	_, size, names, _ := firstRecord(bytes.NewReader(start), int64(len(start))) // reading memory can't fail
+	if names != nil && slices.Equal(sortedKeys(names), sortedKeys(columns)) {
+		return start[size:]
+	}
+	return start
+}
+
 // sortedKeys returns names in lower case, and sorted.
 func sortedKeys(names []string) (keys []string) {
 	for _, name := range names {

@@ -38,7 +38,7 @@ func (b *builder) prepareCalls(how caller) error {
 		return b.separateNeeds()
 	}
 	direct := b.readsSourceDirectly()
-	if !direct && !b.joinsCalls(how) && b.mayStoreInput() {
+	if !direct && !b.joinsCalls(how) && b.mayStoreInput(how) {
 		if err := b.beginOverRecords(); err != nil {
 			return err
 		}
@@ -78,7 +78,7 @@ func (b *builder) readsSourceDirectly() bool {
 	return !slices.ContainsFunc(b.plan.GetFragments(), func(f *pb.Fragment) bool {
 		switch format {
 		case pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON:
-			return f.GetPath() == "" // inline records have no offsets
+			return f.GetPath() == "" && !b.flow.source // inline records have no offsets, so only their reader can count them
 		case pb.Format_FORMAT_PARQUET:
 			return f.GetWhole()
 		case pb.Format_FORMAT_ARROW:
@@ -98,7 +98,7 @@ func (b *builder) joinsCalls(how caller) bool {
 }
 
 // mayStoreInput reports whether a new stage may read the flow.
-func (b *builder) mayStoreInput() bool {
+func (b *builder) mayStoreInput(how caller) bool {
 	switch {
 	case b.flow.kind() != pb.OutputKind_OUTPUT_KIND_ARROW, len(b.current.GetSteps()) == 0 && !duckdb.Built:
 		return false
@@ -106,6 +106,9 @@ func (b *builder) mayStoreInput() bool {
 		return false
 	case b.spec.GetSink().GetFiles().GetName() != "":
 		return false
+	}
+	if how.final || b.next.GetCommandOptions().GetEachLine() {
+		return true
 	}
 	programGetsFiles := b.next.GetCommand() != "" && scansInput(b.current) && !b.isOneBatch()
 	return !programGetsFiles

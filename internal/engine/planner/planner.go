@@ -274,10 +274,14 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 			return err
 		}
 	}
+	if len(p.spec.GetSource().GetLists()) > 0 {
+		p.readLists(fragments)
+		return p.placeOutputs(fragments)
+	}
 	options, stages := p.source, p.spec.GetStages()
 	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
 	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(p.spec), p.flagTable()
-	if p.sniffed, err = source.Sniff(ctx, p.spec.GetSource(), fragments, options); err != nil {
+	if p.sniffed, err = source.Sniff(ctx, p.sourceToSniff(), fragments, options); err != nil {
 		return err
 	}
 	p.plan.Fragments = fragments

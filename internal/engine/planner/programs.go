@@ -16,10 +16,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/placeholder"
 )
 
 // addCommand adds a program to the current stage.
 func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
+	if api.RunsOf(b.spec, s) != api.RunsPerBatch {
+		return b.addRuns(ctx, s)
+	}
 	b.gather()
 	options := commandOptions(s.GetCommandOptions(), b.flow.format)
 	want := options.GetInputFormat()
@@ -33,23 +37,12 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	if err != nil {
 		return err
 	}
-	columns, err := b.declared(ctx, s)
-	if err != nil {
-		return err
-	}
-	argv, err := argvOf(s)
-	if err != nil {
-		return processor.Fatal("stage %s: %v", b.name, err)
-	}
-	step := &pb.CommandStep{Argv: argv, Options: options}
-	program := command.Program(step)
-	if b.deps.Uploads.HasPrograms() {
-		program = command.Any // the program may be an upload, or run one
-	}
 	if err := b.separateNeeds(); err != nil {
 		return err
 	}
-	b.add(&pb.Step{Needs: needs.OfSpec(s), Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
+	if err := b.addProgram(ctx, s, options); err != nil {
+		return err
+	}
 	if calls := b.current.GetCalls(); calls != nil {
 		calls.Timed = false // this program has only the time limit of its batch
 	}
@@ -59,12 +52,40 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	return b.addSideTables(ctx, false)
 }
 
-// argvOf returns the program and arguments of a stage's command.
-func argvOf(s *pb.Stage) ([]string, error) {
-	if s.GetCommandOptions().GetShell() {
-		return []string{"/bin/sh", "-c", s.GetCommand()}, nil
+// addProgram adds the step that runs a stage's program.
+func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.CommandOptions) error {
+	columns, err := b.declared(ctx, s)
+	if err != nil {
+		return err
 	}
-	return api.SplitCommand(s.GetCommand())
+	each := api.RunsOf(b.spec, s) != api.RunsPerBatch
+	argv, err := argvOf(s, each)
+	if err != nil {
+		return processor.Fatal("stage %s: %v", b.name, err)
+	}
+	step := &pb.CommandStep{Argv: argv, Options: options, Each: each}
+	if each && options.GetOutputFormat() == pb.Format_FORMAT_CSV {
+		step.Header = format.NamesOf(columns)
+	}
+	program := command.Program(step)
+	if b.deps.Uploads.HasPrograms() {
+		program = command.Any // the program may be an upload, or run one
+	}
+	b.add(&pb.Step{Needs: needs.OfSpec(s), Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
+	return nil
+}
+
+// argvOf returns the program and arguments of a stage's command. With each, they keep their placeholders
+// and escapes for the worker.
+func argvOf(s *pb.Stage, each bool) ([]string, error) {
+	line := s.GetCommand()
+	if !each {
+		line = placeholder.Unescape(line)
+	}
+	if s.GetCommandOptions().GetShell() {
+		return []string{"/bin/sh", "-c", line}, nil
+	}
+	return api.SplitCommand(line)
 }
 
 // rewriteCSV adds steps that make uniform CSV of files that differ or have a preamble. The values keep
@@ -143,6 +164,9 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 func (b *builder) nextReadsJSON() bool {
 	if b.next.GetExchange() == pb.Exchange_EXCHANGE_SORT {
 		return false // a key needs tabs between the columns
+	}
+	if b.next.GetCommandOptions().GetEachLine() {
+		return false // placeholders need columns
 	}
 	if b.next.GetCommand() != "" {
 		want := commandOptions(b.next.GetCommandOptions(), pb.Format_FORMAT_JSON).GetInputFormat()

@@ -68,7 +68,7 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 	case *pb.Window:
 		return verifyWindow(ctx, p, deps)
 	case *pb.CommandStep, *pb.PythonStep, *pb.FunctionStep:
-		if !slices.ContainsFunc(api.Stages(spec), func(s *pb.Stage) bool { return asksFor(s, p) }) {
+		if !slices.ContainsFunc(api.Stages(spec), func(s *pb.Stage) bool { return asksFor(spec, s, p) }) {
 			return Forged("it runs a program or function that the job does not have")
 		}
 	case *pb.Step:
@@ -151,10 +151,13 @@ func Forged(format string, args ...any) error {
 
 // asksFor reports whether a stage of the spec names a step's program or function, with
 // the same options.
-func asksFor(s *pb.Stage, step proto.Message) bool {
+func asksFor(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool {
 	switch p := step.(type) {
 	case *pb.CommandStep:
-		argv, err := argvOf(s)
+		if each := api.RunsOf(spec, s) != api.RunsPerBatch; each != p.GetEach() {
+			return false
+		}
+		argv, err := argvOf(s, p.GetEach())
 		options := commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
 		return s.GetCommand() != "" && err == nil && slices.Equal(argv, p.GetArgv()) && proto.Equal(options, p.GetOptions())
 	case *pb.PythonStep:

@@ -30,3 +30,17 @@ func TestVerifyKnowsTheFilesThatAQueryNames(t *testing.T) {
 		}
 	}
 }
+
+// With `each`, the plan's records would become arguments of the job's program.
+func TestOnlyTheJobDecidesWhetherAProgramGetsArguments(t *testing.T) {
+	for _, asked := range []bool{false, true} {
+		s := &pb.Stage{Processor: &pb.Stage_Command{Command: "sort"}, CommandOptions: &pb.CommandOptions{EachLine: asked}}
+		for _, planned := range []bool{false, true} {
+			step := &pb.CommandStep{Argv: []string{"sort"}, Options: commandOptions(s.CommandOptions, pb.Format_FORMAT_LINES), Each: planned}
+			err := verifyPart(t.Context(), step, &pb.JobSpec{Stages: []*pb.Stage{s}}, Deps{})
+			if (err == nil) != (asked == planned) {
+				t.Errorf("asked %v, planned %v: %v", asked, planned, err)
+			}
+		}
+	}
+}

@@ -59,6 +59,8 @@ type Input struct {
 	Csv *pb.Csv
 	// Columns of the records, if known, with DuckDB's type names.
 	Columns []*pb.Column
+	// Files means that each part is one file, and has one record that describes the file.
+	Files bool
 	// Documents means that each part is a whole JSON file in any layout that DuckDB reads.
 	Documents bool
 	// RecordStart matches the first line of each record of LINES; empty if each line is one.

@@ -10,6 +10,7 @@ import (
 	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/placeholder"
 )
 
 // FormatOfText returns the format of a text whose name shows none, given its start. It is JSON if it
@@ -36,6 +37,9 @@ func TakesBytes(spec *pb.JobSpec) bool {
 		return false
 	}
 	first := spec.GetStages()[0]
+	if first.GetCommandOptions().GetEachLine() {
+		return len(placeholder.Named(first.GetCommand())) == 0
+	}
 	return first.GetCommand() != "" && first.GetCommandOptions().GetInputFormat() <= pb.Format_FORMAT_LINES && !first.GetCommandOptions().GetWarm()
 }
 

@@ -2,13 +2,16 @@ package source
 
 import (
 	"io"
+	"slices"
 	"strconv"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// openInline opens a split of a job's own records, or of the integers of its range, as lines.
+// openInline opens a split of a job's own records, of its range, or of the combinations of its lists.
 func (r *Reader) openInline(s *pb.Split) io.ReadCloser {
 	records := r.source.GetRecords()
 	at, to := int64(0), min(s.GetTo(), int64(len(records)))
@@ -16,6 +19,10 @@ func (r *Reader) openInline(s *pb.Split) io.ReadCloser {
 	if g := r.source.GetRange(); g != nil {
 		to = min(s.GetTo(), g.GetTo()-g.GetFrom())
 		line = func(b []byte, i int64) []byte { return strconv.AppendInt(b, g.GetFrom()+i, 10) }
+	}
+	if lists := r.source.GetLists(); len(lists) > 0 {
+		to = min(s.GetTo(), api.Combinations(r.source))
+		line = func(b []byte, i int64) []byte { return appendCombination(b, lists, i) }
 	}
 	var text []byte
 	if d := r.dialect; !r.raw && (d.Skip > 0 || d.Header) { // skip the preamble and the header of CSV
@@ -36,4 +43,19 @@ func (r *Reader) openInline(s *pb.Split) io.ReadCloser {
 		return text, nil
 	}
 	return format.Text{Reader: &pieces{next: next}, Closer: io.NopCloser(nil), Start: -1}
+}
+
+// appendCombination appends a combination of the lists' values as a CSV record without its line end. The
+// last list varies fastest.
+func appendCombination(to []byte, lists []*pb.ValueList, index int64) []byte {
+	values := make([]string, len(lists))
+	for i, list := range slices.Backward(lists) {
+		n := int64(len(list.GetValues()))
+		values[i], index = list.GetValues()[index%n], index/n
+	}
+	if len(values) == 1 && values[0] == "" {
+		return append(to, `""`...) // an empty line is no record
+	}
+	to = (&reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"'}).AppendRecord(to, values)
+	return to[:len(to)-1]
 }

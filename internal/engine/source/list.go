@@ -57,6 +57,8 @@ func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 		return nil, Problemf("range: it ends at %d, before its start %d", r.GetTo(), r.GetFrom())
 	case r != nil:
 		return inlineFragment(r.GetTo() - r.GetFrom()), nil
+	case len(src.GetLists()) > 0:
+		return inlineFragment(api.Combinations(src)), nil
 	case len(records) > 0:
 		if i := slices.IndexFunc(records, func(r string) bool { return strings.Contains(r, "\n") }); i >= 0 {
 			return nil, Problemf("records: record %d holds a newline: each is one line", i+1)
@@ -284,8 +286,6 @@ func pathHint(entry string) string {
 	switch {
 	case strings.HasPrefix(entry, "~/"):
 		return ` (~ is not expanded: write the full path, or "$HOME/…" in a shell)`
-	case filepath.Base(entry) == ":::":
-		return " (list the files without :::)"
 	}
 	return ""
 }

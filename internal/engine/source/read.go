@@ -42,7 +42,7 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 // Input returns the input of a step that reads the splits.
 func (r *Reader) Input(splits []*pb.Split) processor.Input {
 	in := r.input
-	in.Format = StepFormat(in.Format)
+	in.Format, in.Files = StepFormat(in.Format), in.Format == pb.Format_FORMAT_FILES
 	in.Parts, in.Folder = r.Parts(splits), r.options.Uploads.Folder()
 	return in
 }

@@ -1,5 +1,5 @@
-// Package command runs programs over batches, with records on standard input and results on
-// standard output, and decides what their exit, failure or hang means. The plan decides the
+// Package command runs programs over batches, with records on standard input or in arguments and
+// results on standard output, and decides what their exit, failure or hang means. The plan decides the
 // formats. docs/reference/programs.md describes what programs see, and the protocol of warm programs.
 //
 // When a batch ends, the program's process group is killed, and on Linux also processes that have
@@ -12,10 +12,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 )
 
-// New makes the step that runs a program: one process for each batch, or a pool of warm
+// New makes the step that runs a program: one process for each batch or record, or a pool of warm
 // ones. The box confines them.
 func New(step *pb.CommandStep, in *box.Box) processor.Step {
 	p := newProgram(step, in)
+	if step.GetEach() {
+		return each{p}
+	}
 	if step.GetOptions().GetWarm() {
 		return &warm{program: p}
 	}

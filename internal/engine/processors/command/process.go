@@ -149,14 +149,26 @@ func (p *process) copyOut(out io.Writer) error {
 	}
 }
 
-// kill kills the program and its process group.
+// termGrace is the time from SIGTERM to SIGKILL. It must stay well below the time after which a worker
+// gives up on an attempt that doesn't stop. Tests change it.
+var termGrace = 5 * time.Second
+
+// kill sends SIGTERM to the program and its descendants, waits up to termGrace for their end, and then
+// sends SIGKILL. It holds the lock throughout, so that children can clean up after their parent's exit.
 func (p *process) kill() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if !p.reaped {
-		p.killed = true
-		p.killGroup()
+	if p.reaped || p.killed {
+		return
 	}
+	p.killed = true
+	const longestPause = 50 * time.Millisecond
+	running, deadline := p.terminate(), time.Now().Add(termGrace)
+	for pause := time.Millisecond; running() && time.Now().Before(deadline); pause = min(2*pause, longestPause) {
+		time.Sleep(pause)
+	}
+	p.killGroup()
+	killMarked(p.mark, p.pid)
 }
 
 func (p *process) killGroup() { _ = syscall.Kill(-p.pid, syscall.SIGKILL) }
@@ -172,11 +184,19 @@ func (p *process) failure(class pb.OutcomeClass, format string, args ...any) *pr
 func (p *process) died() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return !p.state.Success() && !(p.killed && p.signal() == syscall.SIGKILL)
+	byUs := p.killed && (p.signal() == syscall.SIGTERM || p.signal() == syscall.SIGKILL)
+	return !p.state.Success() && !byUs
 }
 
 // wait waits for the program's end, and kills what it left behind.
 func (p *process) wait() {
+	p.reap()
+	killMarked(p.mark, p.pid)
+	p.limitPipes()
+}
+
+// reap waits for the program's end, and kills the rest of its process group.
+func (p *process) reap() {
 	awaitExit(p)
 	p.mu.Lock()
 	p.killGroup() // before the PID can be reused
@@ -185,7 +205,10 @@ func (p *process) wait() {
 		p.state, _ = p.handle.Wait()
 	}
 	p.mu.Unlock()
-	killMarked(p.mark, p.pid)
+}
+
+// limitPipes ends the pipes of a program that has ended, even if a detached process holds them.
+func (p *process) limitPipes() {
 	deadline := time.Now().Add(pipeGrace)
 	_ = p.stdout.SetReadDeadline(deadline)
 	_ = p.stderr.SetReadDeadline(deadline)

@@ -91,6 +91,11 @@ func younger(program, last int) []int {
 		}
 		return pids
 	}
+	return listYounger(program, last)
+}
+
+// listYounger is younger without the IDs of threads.
+func listYounger(program, last int) []int {
 	dir, err := os.Open("/proc")
 	if err != nil {
 		return nil
@@ -100,7 +105,7 @@ func younger(program, last int) []int {
 	var pids []int
 	for _, name := range names {
 		pid, err := strconv.Atoi(name)
-		if err == nil && (last < program || pid > program) {
+		if err == nil && pid != program && (last < program || pid > program) {
 			pids = append(pids, pid)
 		}
 	}
@@ -127,6 +132,7 @@ func killEach(pids []int, mark []byte) (again bool) {
 // Fields of /proc/PID/stat, numbered as in proc(5).
 const (
 	statState    = 3
+	statGroup    = 5
 	statFlags    = 9
 	statEnvStart = 50
 	statEnvEnd   = 51

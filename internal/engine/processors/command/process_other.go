@@ -23,3 +23,9 @@ func killMarked(string, int) {}
 
 // holdGuard does nothing: here the programs of a killed worker keep running.
 func holdGuard() (release func()) { return func() {} }
+
+// terminate sends SIGTERM to a program's process group. The result reports whether the group still exists.
+func (p *process) terminate() (running func() bool) {
+	_ = syscall.Kill(-p.pid, syscall.SIGTERM)
+	return func() bool { return syscall.Kill(-p.pid, 0) == nil }
+}

@@ -64,6 +64,9 @@ func shorten(text string) string {
 
 // Run runs the program over one batch. It returns after the program and its children have ended.
 func (p *program) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	if err := permit(ctx, a); err != nil {
+		return err
+	}
 	input, err := p.openInput(ctx, a, in)
 	defer input.close()
 	if err != nil {
@@ -76,6 +79,14 @@ func (p *program) Run(ctx context.Context, a *processor.Attempt, in processor.In
 	stop := context.AfterFunc(ctx, proc.kill)
 	defer stop()
 	return p.run(ctx, proc, input, out)
+}
+
+// permit waits until the job's rate allows one more run.
+func permit(ctx context.Context, a *processor.Attempt) error {
+	if a.Permit == nil || ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	return a.Permit(ctx)
 }
 
 // run feeds a process, passes its output on, and waits for its end.
@@ -178,6 +189,18 @@ func (p *program) Close() error {
 
 // start starts a process. Its standard input is file, or a pipe if that is nil.
 func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File) (*process, error) {
+	return p.startWith(a, in, launch{argv: p.argv, stdin: file, mark: newMark()})
+}
+
+// launch has the settings that differ between the processes of one program.
+type launch struct {
+	argv    []string
+	stdin   *os.File // nil for a pipe
+	mark    string
+	visible string // a folder that the process can use in its sandbox; may be empty
+}
+
+func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) (*process, error) {
 	path, folder, err := p.locate(a)
 	if err != nil {
 		return nil, err
@@ -187,8 +210,8 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File)
 	if err != nil {
 		return nil, err
 	}
-	mark := newMark()
-	command, err := cell.Command(path, folder, a.TableFolder, p.argv, p.environment(a, in, cell, mark))
+	cell.Share(l.visible)
+	command, err := cell.Command(path, folder, a.TableFolder, l.argv, p.environment(a, in, cell, l.mark))
 	if err != nil {
 		return nil, errors.Join(processor.Unable("%s can't be run: %v", p.name, err), cell.Close())
 	}
@@ -200,12 +223,12 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File)
 			return nil, errors.Join(err, cell.Close())
 		}
 	}
-	proc, err := startProcess(cell, command, folder, file, &report{attempt: a})
+	proc, err := startProcess(cell, command, folder, l.stdin, &report{attempt: a})
 	if err != nil {
 		at.close()
 		return nil, errors.Join(startFailure(p.name, err), cell.Close())
 	}
-	proc.mark = mark
+	proc.mark = l.mark
 	proc.cursor = at
 	return proc, nil
 }

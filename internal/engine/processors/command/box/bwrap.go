@@ -125,6 +125,9 @@ func (b *Box) arguments(c *Cell, folder, tables string) []string {
 	if folder != "" {
 		all = append(all, "--bind", folder, folder)
 	}
+	if c.shared != "" {
+		all = append(all, "--bind", c.shared, c.shared)
+	}
 	if tables != "" {
 		all = append(all, "--ro-bind", tables, tables)
 	}

@@ -14,6 +14,8 @@ type Cell struct {
 	own   string // the program's private folder
 	home  string // that folder's path in the sandbox
 	group *group // nil without control groups
+
+	shared string // see Share
 }
 
 // Cell makes a cell with a memory limit, in bytes; 0 means no limit.
@@ -44,6 +46,13 @@ func (c *Cell) Home() string {
 		return ""
 	}
 	return c.home
+}
+
+// Share lets the program use one more folder, unless that is empty. Call it before Command.
+func (c *Cell) Share(folder string) {
+	if c != nil {
+		c.shared = folder
+	}
 }
 
 // Sandboxed reports whether the program runs under bubblewrap. If a signal kills such a program, the exit

@@ -1,0 +1,66 @@
+package jobflags
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// listMark precedes each list of values on the command line, as in GNU parallel.
+const listMark = ":::"
+
+// ProtectLists ends the flags of a command line before its first list, so that -1 or -rf is a value. It
+// refuses a value that is one of the command's flags, because the user may mean either.
+func ProtectLists(root *cobra.Command, args []string) ([]string, error) {
+	first := slices.Index(args, listMark)
+	if first < 1 || slices.Contains(args[:first], "--") {
+		return args, nil
+	}
+	cmd, _, err := root.Find(args[:first])
+	if err != nil {
+		return args, nil // running the command gives the same error
+	}
+	if before := flagNamed(cmd, args[first-1]); before != nil && before.NoOptDefVal == "" {
+		return args, nil // the mark is a flag's value
+	}
+	for _, arg := range args[first:] {
+		if name, _, _ := strings.Cut(arg, "="); flagNamed(cmd, strings.TrimRight(name, "0123456789")) != nil || name == "--help" {
+			return nil, fmt.Errorf("%s follows %s, where only values can be: move the flag before the first %[2]s, or write -- there if it is a value", arg, listMark)
+		}
+	}
+	return slices.Insert(slices.Clone(args), first, "--"), nil
+}
+
+// flagNamed returns the flag that an argument such as --quiet or -q names; nil if there is none.
+func flagNamed(cmd *cobra.Command, arg string) *pflag.Flag {
+	if name, ok := strings.CutPrefix(arg, "--"); ok {
+		return cmd.Flag(name)
+	}
+	if len(arg) == 2 && arg[0] == '-' {
+		return cmd.Flags().ShorthandLookup(arg[1:])
+	}
+	return nil
+}
+
+// takeLists splits a command's arguments into the lists of values, and the arguments before them.
+func takeLists(args []string) (lists []*pb.ValueList, before []string, err error) {
+	for _, arg := range args {
+		switch {
+		case arg == listMark:
+			lists = append(lists, &pb.ValueList{})
+		case arg == "::::" || arg == ":::+" || arg == "::::+":
+			return nil, nil, fmt.Errorf("%s is not supported: use --each-line with a file that has a line or a CSV record for each run", arg)
+		case len(lists) == 0:
+			before = append(before, arg)
+		default:
+			last := lists[len(lists)-1]
+			last.Values = append(last.Values, arg)
+		}
+	}
+	return lists, before, nil
+}

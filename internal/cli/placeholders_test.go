@@ -1,0 +1,94 @@
+package cli
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+)
+
+// runProgram runs a command quietly.
+func (w *world) runProgram(command string, args ...string) outcome {
+	w.Helper()
+	return w.run("", append([]string{"run", "-q", "--command", command}, args...)...)
+}
+
+func TestAwkwardNamesAreJustFiles(t *testing.T) {
+	w := newWorld(t, map[string]string{"-rf": "1\n2\n", "a b;$(x).jpg": "3\n"})
+	w.want(w.runProgram("cat {}", "*"), 0, "1\n2\n3\n")
+	w.want(w.runProgram(`cat {} | cmp - '{}' && cat "{/}"`, "--shell", "*"), 0, "1\n2\n3\n")
+	w.want(w.runProgram("echo {#} {.}", "*"), 0, "1 ./-rf\n2 a b;$(x)\n")
+	w.want(w.runProgram("xargs -I {{}} echo <{{}}>", "a*"), 0, "<3>\n")
+}
+
+func TestAFileIsSetAsideAsAWhole(t *testing.T) {
+	w := newWorld(t, map[string]string{"2.txt": "head\nbad\nrow\n", "3.txt": "x\ny\n"})
+	const count = "awk '/bad/{exit 1} END{print NR}' {}"
+	w.want(w.runProgram(count, "--retries", "0", "--max-bad", "5", "*.txt"), 1, "2\n", "2.txt")
+	w.want(w.runProgram(count, "--retries", "0", "--max-bad", "5", "*.txt", "-o", "out/", "--output-name", "{stem}.n"), 1, "", "2.txt")
+	w.wantContent("out/3.n", "2\n")
+	if got := strings.Join(w.list("out"), " "); strings.Contains(got, "2.n") {
+		t.Errorf("the failed run has a file: %s", got)
+	}
+}
+
+func TestListsGiveEachCombination(t *testing.T) {
+	w := newWorld(t, nil)
+	w.want(w.runProgram("echo {#} {2} {1}", "-j", "4", ":::", "-1", "007", ":::", "a", "b"), 0, "1 a -1\n2 b -1\n3 a 007\n4 b 007\n")
+	w.want(w.runProgram(`printf '[%s]\n'`, ":::", "", " a ", "b,\"\r\nc", "-rf"), 0, "[]\n[ a ]\n[b,\"\r\nc]\n[-rf]\n")
+	w.want(w.runProgram("echo", ":::"), 0, "")
+	w.want(w.runProgram("echo", ":::", "a", "-j4"), 2, "", "before the first :::")
+	w.want(w.runProgram("echo", "--", ":::", "-j"), 0, "-j\n")
+	w.want(w.runProgram("{1}", ":::", "ls"), 2, "", "first word")
+}
+
+func TestFailedRunsAreSetAsideAndListed(t *testing.T) {
+	w := newWorld(t, nil)
+	w.want(w.runProgram("echo {} | tee -a once; exit {}", "--shell", "-j", "1", ":::", "3", "0", "127"), 1, "0\n",
+		"2 runs failed", "  3: exited with status 3", "  127: exited with status 127")
+	w.wantContent("once", "3\n0\n127\n")
+	w.want(w.runProgram("echo {} >>twice; false", "--shell", "--retries", "1", ":::", "a"), 1, "", "1 run failed")
+	w.wantContent("twice", "a\na\n")
+	w.want(w.run(strings.Repeat("x\n", 60), "run", "-q", "--each-line", "--command", "false"), 1, "", "60 runs failed")
+}
+
+func TestEachLineKeepsTheTextOfValues(t *testing.T) {
+	w := newWorld(t, map[string]string{
+		"a.txt": "a,b\r\n\n\xe9", "grid.csv": "rate,depth\n1.50,007\n1e-3,\"a,b\"\n",
+		"a.jsonl": `{"n": 1.50, "s": "a\"b", "o": [1, 2]}` + "\n" + `{"n": null}` + "\n",
+	})
+	w.want(w.runProgram("echo <{}>", "--each-line", "a.txt"), 0, "<a,b>\n<>\n<\xe9>\n")
+	w.want(w.runProgram("echo {depth} {1} {3} ${rate}", "--each-line", "grid.csv"), 0, "007 1.50 {3} ${rate}\na,b 1e-3 {3} ${rate}\n")
+	w.want(w.runProgram("echo {n}/{s}/{o}", "--each-line", "a.jsonl"), 0, "1.50/a\"b/[1, 2]\n//\n")
+	w.want(w.runProgram("echo", "--each-line", "a.jsonl"), 0, w.contentOf("a.jsonl"))
+	w.want(w.run(w.contentOf("grid.csv"), "run", "--each-line", "--command", "echo {rate} {dept}"), 0, "1.50 {dept}\n1e-3 {dept}\n", "only {rate}, {depth}")
+	w.want(w.runProgram("./{rate}", "--each-line", "grid.csv"), 1, "", "first word")
+	w.want(w.runProgram("echo {}", "-"), 2, "", "--each-line")
+}
+
+func TestRunsAreNumberedAcrossFilesAndStages(t *testing.T) {
+	var lines, want string
+	for i := 1; i <= 60; i++ {
+		lines, want = lines+fmt.Sprintln(i), want+fmt.Sprintln(i, i)
+	}
+	w := newWorld(t, map[string]string{"a.txt": lines[:10], "b.txt": "", "c.txt": lines[10:]})
+	w.want(w.runProgram("echo {#} {}", "--each-line", "*.txt"), 0, want)
+	after := func(first string) {
+		w.write("job.yaml", "source: {files: ['*.txt']}\nstages: [{"+first+"}, {command: 'echo {#} {line}', command_options: {each_line: true}}]")
+		w.want(w.run("", "run", "-q", "job.yaml"), 0, want)
+	}
+	after("command: cat")
+	needSQL(t)
+	after("sql: FROM input ORDER BY line::INT")
+	w.want(w.runProgram(`printf 'n\n%s\n'`, "--each-line", "--command-output", "csv", "--columns", "n INT", "*.txt", "-o", "n.parquet"), 0, "")
+	w.want(w.runProgram("echo {#} {n}", "--each-line", "n.parquet"), 0, want)
+}
+
+func TestPlaceholdersOnACluster(t *testing.T) {
+	elsewhere := newSerialWorld(t, map[string]string{"a b.jpg": "far\n"}).dir
+	c := newWorld(t, map[string]string{"b.jpg": "near\n"}).cluster()
+	c.worker("w")
+	c.want(c.ask("submit", "--wait", "--shell", "--command", "echo {/}; cat {}", "b.jpg"), 0, "b.jpg\nnear\n")
+	c.want(c.ask("submit", "--wait", "--upload", "--shell", "--command", "echo {/}; cat {}", elsewhere+"/a b.jpg"), 0, "a b.jpg\nfar\n")
+	c.write("job.yaml", "source: {lists: [{values: ['0', '4']}]}\nstages: [{command: 'expr {} + 0'}]")
+	c.want(c.ask("submit", "--wait", "job.yaml"), 1, "4\n", "0: exited with status 1")
+}

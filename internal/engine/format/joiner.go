@@ -1,0 +1,46 @@
+package format
+
+import (
+	"bytes"
+	"io"
+	"unicode/utf8"
+)
+
+// tailBytes is the size of the sample that decides whether a batch's output is text. The sample is the
+// end of that output.
+const tailBytes = 512
+
+// Joiner is a writer that inserts a newline between two outputs, if the first is text
+// without a final newline.
+type Joiner struct {
+	To      io.Writer
+	atStart bool   // the next Write begins a new output
+	tail    []byte // the last bytes that were written
+}
+
+// Next begins a new output.
+func (s *Joiner) Next() { s.atStart = true }
+
+// Write adds to the current output.
+func (s *Joiner) Write(p []byte) (int, error) {
+	if s.atStart && lacksNewline(s.tail) {
+		if _, err := s.To.Write([]byte{'\n'}); err != nil {
+			return 0, err
+		}
+	}
+	s.atStart, s.tail = false, append(s.tail, p[max(len(p)-tailBytes, 0):]...)
+	s.tail = append(s.tail[:0], s.tail[max(len(s.tail)-tailBytes, 0):]...)
+	return s.To.Write(p)
+}
+
+// lacksNewline reports whether tail is UTF-8 text that doesn't end with a line break.
+func lacksNewline(tail []byte) bool {
+	if n := len(tail); n == 0 || tail[n-1] == '\n' || tail[n-1] == '\r' {
+		return false
+	}
+	for len(tail) > tailBytes-utf8.UTFMax && !utf8.RuneStart(tail[0]) {
+		tail = tail[1:] // skip the remains of a UTF-8 character that was cut in two
+	}
+	isBinary := func(c rune) bool { return c < ' ' && !bytes.ContainsRune([]byte("\t\n\r\x1b"), c) }
+	return utf8.Valid(tail) && !bytes.ContainsFunc(tail, isBinary)
+}

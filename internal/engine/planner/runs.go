@@ -1,0 +1,89 @@
+package planner
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/placeholder"
+)
+
+// addRuns adds a program that runs once for each record or file.
+func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
+	if err := b.findValues(ctx); err != nil {
+		return err
+	}
+	b.noteUnknownNames(s)
+	how := caller{timed: true, alone: true, final: api.RunsOf(b.spec, s) == api.RunsPerRecord}
+	how.numbered = slices.Contains(placeholder.In(s.GetCommand()), "{#}")
+	if err := b.prepareCalls(how); err != nil {
+		return err
+	}
+	calls := b.current.GetCalls()
+	hasPositions := calls.GetMayStop() && int(calls.GetStep()) == len(b.current.GetSteps())
+	if how.numbered && !hasPositions && !b.isOneBatch() {
+		return processor.Fatal("stage %s: {#} can't number these records: leave out {#}, the stage's exchange or the job's sink.files.name", b.name)
+	}
+	if err := b.addProgram(ctx, s, commandOptions(s.GetCommandOptions(), b.flow.format)); err != nil {
+		return err
+	}
+	// The batches depend on timing, so a later program must not see their bounds.
+	b.spreadAnswer = how.final && b.spec.GetFollow() == nil && b.spec.GetSink().GetFiles().GetName() == ""
+	return b.addSideTables(ctx, false)
+}
+
+// findValues finds the columns for a program's placeholders. The step reads the source's text itself,
+// so that values keep their spelling.
+func (b *builder) findValues(ctx context.Context) error {
+	switch {
+	case b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
+		if b.graph.source.readers > 1 && b.spec.GetSource().GetFormat() != pb.Format_FORMAT_FILES {
+			return processor.Fatal("stage %s gets the paths of the source's files, but another stage reads their records: give that stage a table", b.name)
+		}
+		return nil
+	case b.flow.source && b.plan.GetDocuments(): // they get positions only as stored records
+		return b.table(ctx, func(*pb.Column) string { return "VARCHAR" })
+	case b.flow.source && b.flow.isText():
+		return b.queryable(ctx)
+	}
+	return b.table(ctx, nil)
+}
+
+// noteUnknownNames notes a text in braces that may be a misspelled column.
+func (b *builder) noteUnknownNames(s *pb.Stage) {
+	names := placeholder.Names(format.NamesOf(b.flow.columns))
+	if b.flow.source {
+		names = format.NamesOf(b.plan.GetColumns())
+	}
+	unknown := slices.DeleteFunc(placeholder.Named(s.GetCommand()), names.Has)
+	if len(unknown) > 0 && len(names) > 0 && api.RunsOf(b.spec, s) == api.RunsPerRecord {
+		b.source.Note(fmt.Sprintf("%s%.100s when replacing placeholders, because the input has only {%.300s}", api.SkipNotePrefix, unknown[0], strings.Join(names, "}, {")))
+	}
+}
+
+// sourceToSniff returns the job's source, with the format files if a program gets paths.
+func (p *planner) sourceToSniff() *pb.Source {
+	if api.HasRuns(p.spec, api.RunsPerFile) {
+		return &pb.Source{Format: pb.Format_FORMAT_FILES}
+	}
+	return p.spec.GetSource()
+}
+
+// readLists describes a source of lists: CSV without a header, with one numbered column for each list.
+func (p *planner) readLists(fragments []*pb.Fragment) {
+	for i := range p.spec.GetSource().GetLists() {
+		p.columns = append(p.columns, &pb.Column{Name: strconv.Itoa(i + 1), Type: "VARCHAR"})
+	}
+	p.sniffed = &source.Sniffed{Format: pb.Format_FORMAT_CSV}
+	p.plan.Fragments, p.plan.Format, p.plan.Columns = fragments, pb.Format_FORMAT_CSV, p.columns
+	p.plan.Csv = &pb.Csv{Delimiter: proto.String(","), Quote: proto.String(`"`), Header: proto.Bool(false)}
+}

@@ -1,0 +1,222 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"os"
+	"slices"
+	"syscall"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/placeholder"
+)
+
+// each runs one process for each record or file, by the rules of processor.Calls.
+type each struct{ *program }
+
+// runs is the state of one batch of runs.
+type runs struct {
+	*program
+	attempt *processor.Attempt
+	in      processor.Input
+	output  *runOutput
+	// launch has one mark for all runs, because the search for detached processes costs more than a short run.
+	launch   launch
+	firstPID int // 0 before the first run
+
+	command *placeholder.Command // for names
+	names   placeholder.Names
+	index   int64 // of the next record in the input
+}
+
+// Run runs the program for each record of a batch.
+func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	empty, err := os.Open(os.DevNull)
+	if err != nil {
+		return err
+	}
+	defer empty.Close()
+	r := &runs{program: e.program, attempt: a, in: in, output: newRunOutput(e.program, a, out)}
+	r.launch = launch{stdin: empty, mark: newMark()}
+	defer r.close()
+	for _, part := range in.Parts {
+		r.in.Parts = []processor.Part{part} // for MILLRACE_FILE
+		if err := r.runPart(ctx, part); errors.Is(err, processor.ErrStopped) {
+			break
+		} else if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *runs) close() {
+	if r.firstPID != 0 {
+		killMarked(r.launch.mark, r.firstPID)
+	}
+	r.output.close()
+}
+
+// setNames prepares the command for records with these columns.
+func (r *runs) setNames(names placeholder.Names) (err error) {
+	if r.command != nil && slices.Equal(names, r.names) {
+		return nil
+	}
+	r.names = names
+	if r.command, err = placeholder.New(r.argv, r.step.GetOptions().GetShell(), names); err != nil {
+		return processor.Fatal("%s %v", r.name, err)
+	}
+	return nil
+}
+
+// failedRun is the failure of one run. Any other error ends the batch.
+type failedRun struct{ *processor.Failure }
+
+func (r *runs) cantRun(reason any) error {
+	return failedRun{processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s can't be run: %v", r.name, reason)}
+}
+
+// runItem runs the program for the next record, and passes its output on.
+func (r *runs) runItem(ctx context.Context, it item) error {
+	a := r.attempt
+	a.Calls.Begin()
+	mayHandBack := r.firstPID != 0 && a.Calls.Rules().MayStop
+	if mayHandBack && a.Calls.Overdue() {
+		return r.handBack(it)
+	}
+	err := r.runWithRetries(ctx, it)
+	switch failed, ok := errors.AsType[failedRun](err); {
+	case ok:
+		err = r.giveUp(it, failed.Failure)
+	case err == nil:
+		err = r.output.pass()
+	case mayHandBack && ctx.Err() == nil: // keep the finished runs, and let the next batch meet the error
+		return r.handBack(it)
+	}
+	if err == nil {
+		r.index++
+		a.Read(1, it.bytes)
+	}
+	return err
+}
+
+func (r *runs) mark(record *processor.BadRecord) processor.Mark {
+	return processor.Mark{Index: r.index, File: record.File, Offset: record.Offset}
+}
+
+func (r *runs) handBack(it item) error {
+	r.attempt.Calls.HandBack(r.mark(it.record()))
+	return processor.ErrStopped
+}
+
+func (r *runs) giveUp(it item, failure *processor.Failure) error {
+	bad := it.record()
+	bad.Reason = failure.Error()
+	if r.attempt.Calls == nil { // a stream would repeat the good runs of its epoch
+		return r.attempt.Skip(bad)
+	}
+	failure.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
+	return r.attempt.GiveUp(r.mark(bad), bad, failure)
+}
+
+// runWithRetries runs the program for a record until a run succeeds, or the retries are used up.
+func (r *runs) runWithRetries(ctx context.Context, it item) error {
+	values, err := it.values()
+	if err != nil {
+		return err
+	}
+	values.Number = r.attempt.Position + r.index + 1
+	if r.launch.argv, err = r.command.Argv(values); err != nil {
+		return r.cantRun(err)
+	}
+	calls, a := r.attempt.Calls, *r.attempt
+	for retries := 0; ; retries++ {
+		err := r.runOnce(ctx, &a, values)
+		if _, failed := errors.AsType[failedRun](err); !failed || retries >= calls.Rules().Retries {
+			if retries > 0 {
+				calls.Retried(1, err == nil)
+			}
+			return err
+		}
+		select {
+		case <-time.After(calls.Pause(retries + 1)):
+			a.Number++ // for MILLRACE_ATTEMPT
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}
+
+// runOnce runs one process, and leaves its output in r.output.
+func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values) error {
+	if err := permit(ctx, a); err != nil {
+		return err
+	}
+	r.output.reset()
+	proc, err := r.startWith(a, r.in, r.launch)
+	if errors.Is(err, syscall.E2BIG) {
+		return r.cantRun("its arguments are longer than the system allows")
+	} else if err != nil {
+		return err
+	}
+	r.firstPID = cmp.Or(r.firstPID, proc.pid)
+	timedOut, err := r.await(ctx, proc, values)
+	switch {
+	case ctx.Err() != nil:
+		return r.stopped(ctx, proc)
+	case err != nil:
+		return err
+	case timedOut:
+		return failedRun{proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
+			"%s ran longer than the %s that the job allows", r.name, a.Calls.Rules().Timeout)}
+	}
+	failure, failed := errors.AsType[*processor.Failure](r.exitFailure(proc))
+	if !failed {
+		return nil
+	}
+	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE { // a shell's 126 or 127 may depend on the value
+		failure.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	}
+	return failedRun{failure}
+}
+
+// await collects the output of a process until it has ended.
+func (r *runs) await(ctx context.Context, proc *process, values placeholder.Values) (timedOut bool, err error) {
+	defer proc.finish()
+	copied, exited := make(chan error, 1), make(chan struct{})
+	go func() {
+		err := proc.copyOut(r.output)
+		if err != nil {
+			proc.kill()
+		}
+		copied <- err
+	}()
+	go func() { defer close(exited); proc.reap(); proc.limitPipes() }()
+	calls := r.attempt.Calls
+	defer calls.Slow("")
+	var timeout <-chan time.Time
+	if limit := calls.Rules().Timeout; limit > 0 {
+		timeout = time.After(limit)
+	}
+	for slow, done := time.After(processor.SlowCall), ctx.Done(); ; {
+		select {
+		case <-exited:
+			return timedOut, <-copied
+		case <-slow:
+			calls.Slow(format.Excerpt([]byte(values.Describe()), slowBytes))
+		case <-timeout:
+			timedOut = true
+			proc.kill()
+		case <-done:
+			done = nil
+			proc.kill()
+		}
+	}
+}
+
+// slowBytes is how much of the values of a slow run is shown.
+const slowBytes = 200

@@ -1,0 +1,236 @@
+package command
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/placeholder"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// item is the record or the file of one run.
+type item struct {
+	values func() (placeholder.Values, error)
+	// record returns the item's text and place.
+	record func() *processor.BadRecord
+	bytes  int64 // of input, for progress
+}
+
+// runPart runs the program for each item of a part.
+func (r *runs) runPart(ctx context.Context, part processor.Part) error {
+	switch {
+	case r.in.Files:
+		return r.runFile(ctx, part)
+	case part.Open == nil:
+		return r.runRows(ctx)
+	}
+	return r.runText(ctx, part)
+}
+
+func (r *runs) runFile(ctx context.Context, part processor.Part) error {
+	if err := r.setNames(nil); err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(r.launch.visible) }() // the attempt's folder is removed later anyway
+	return r.runItem(ctx, item{
+		bytes:  part.Bytes,
+		record: func() *processor.BadRecord { return format.NewBadRecord(part.Name, 0, []byte(part.Given), "") },
+		values: func() (placeholder.Values, error) {
+			path, err := r.pathOf(part)
+			return placeholder.Values{Whole: []string{path}, Paths: true}, err
+		},
+	})
+}
+
+// pathOf returns the path at which the program finds a file: the user's own spelling where that works.
+func (r *runs) pathOf(part processor.Part) (string, error) {
+	if err := part.Check(); err != nil {
+		return "", err
+	}
+	if uploaded := r.in.Folder != ""; uploaded {
+		return r.copyUpload(part)
+	}
+	_, folder, err := r.locate(r.attempt)
+	if given, _ := filepath.Abs(part.Given); given == part.Name && folder == "" && r.box == nil {
+		return part.Given, err
+	}
+	return part.Name, err
+}
+
+// copyUpload gives the program its own copy of an uploaded file, under the file's original name.
+func (r *runs) copyUpload(part processor.Part) (string, error) {
+	cached, err := part.Path()
+	if err != nil {
+		return "", err
+	}
+	from, err := os.Open(cached)
+	if err != nil {
+		return "", err
+	}
+	defer from.Close()
+	temp, err := r.attempt.TempDir()
+	if err != nil {
+		return "", err
+	}
+	if r.launch.visible, err = os.MkdirTemp(temp, "input-"); err != nil {
+		return "", err
+	}
+	to, err := os.Create(filepath.Join(r.launch.visible, filepath.Base(part.Name)))
+	if err != nil {
+		return "", err
+	}
+	_, err = io.Copy(to, from)
+	return to.Name(), errors.Join(err, to.Close())
+}
+
+// runRows runs the program for each row of Arrow records.
+func (r *runs) runRows(ctx context.Context) error {
+	for rows, err := range format.PlacedRecords(ctx, r.attempt, r.in) {
+		if err == nil && rows.NumRows() > 0 {
+			err = r.runBatch(ctx, rows)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *runs) runBatch(ctx context.Context, rows format.Rows) error {
+	textOf, err := format.ValueTexts(rows.RecordBatch), r.setNames(format.Distinct(rows.Schema()))
+	for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
+		values := make([]string, len(r.names))
+		for i := range values {
+			if text, null := textOf(nil, row, i); !null {
+				values[i] = string(text)
+			}
+		}
+		err = r.runItem(ctx, item{
+			record: func() *processor.BadRecord { return rows.Bad(row, "") },
+			values: func() (placeholder.Values, error) { return placeholder.Values{Whole: values, Columns: values}, nil },
+		})
+	}
+	return err
+}
+
+// runText runs the program for each record of lines, CSV or JSON. It converts no value, so 007, 1.50 and
+// bytes that are not UTF-8 reach the program as they are.
+func (r *runs) runText(ctx context.Context, part processor.Part) error {
+	columns := r.in.Columns
+	if r.in.Format == pb.Format_FORMAT_LINES {
+		columns = format.LineColumns()[:1]
+	}
+	dialect, err := format.DialectOf(r.in)
+	if err = cmp.Or(err, r.setNames(format.NamesOf(columns))); err != nil {
+		return err
+	}
+	buffer := buffers.Get().(*[]byte)
+	defer buffers.Put(buffer)
+	left := part.Bytes // less than the text if that is compressed
+	for block, err := range format.Blocks(ctx, part, dialect, func() []byte { return *buffer }) {
+		for at := 0; at < len(block.Text) && err == nil; {
+			record, offset := block.Text[at:at+dialect.End(block.Text[at:], true)], block.OffsetOf(at)
+			if at += len(record); isFiller(dialect, record) {
+				r.index++ // it has a position
+				continue
+			}
+			size := min(int64(len(record)), left)
+			left -= size
+			err = r.runItem(ctx, item{
+				bytes:  size,
+				record: func() *processor.BadRecord { return format.NewBadRecord(part.Name, offset, record, "") },
+				values: func() (placeholder.Values, error) { return r.textValues(dialect, part, record) },
+			})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	r.attempt.Read(0, left)
+	return nil
+}
+
+// isFiller reports whether a line of CSV or JSON is empty or a comment.
+func isFiller(d *reader.Dialect, line []byte) bool {
+	if d.Format == reader.JSON {
+		return len(bytes.TrimSpace(line)) == 0
+	}
+	return d.Format == reader.CSV && (len(reader.TrimLineEnd(line)) == 0 || d.IsComment(line))
+}
+
+func (r *runs) textValues(d *reader.Dialect, part processor.Part, record []byte) (v placeholder.Values, err error) {
+	v.Whole = []string{string(reader.TrimLineEnd(record))}
+	switch d.Format {
+	case reader.CSV:
+		v.Columns, err = r.csvValues(d, part.Fields, record)
+		v.Whole = v.Columns
+	case reader.JSON:
+		v.Whole[0] = strings.TrimSpace(v.Whole[0])
+		v.Columns, err = r.jsonValues(record)
+	default:
+		v.Columns = v.Whole
+	}
+	if err != nil {
+		return v, r.cantRun(err)
+	}
+	return v, nil
+}
+
+// csvValues returns a value for each of r.names. Header has the file's own columns, if they differ.
+func (r *runs) csvValues(d *reader.Dialect, header []string, record []byte) ([]string, error) {
+	fields, err := d.Fields(record)
+	if err != nil {
+		return nil, err
+	}
+	has, wanted := len(fields), cmp.Or(len(header), len(r.names))
+	if has < wanted && !d.NullPadding || has > wanted && !d.Lenient {
+		return nil, reader.FieldCount{Has: has, Wanted: wanted}
+	}
+	values := make([]string, len(r.names))
+	for i, name := range r.names {
+		at := i
+		if header != nil {
+			at = slices.IndexFunc(header, func(own string) bool { return sqlname.Equal(own, name) })
+		}
+		if at >= 0 && at < has {
+			values[i] = fields[at]
+		}
+	}
+	return values, nil
+}
+
+// jsonValues returns the fields that the command uses: strings without their quotes, nothing for null, and
+// other values as they are written.
+func (r *runs) jsonValues(record []byte) ([]string, error) {
+	var fields map[string]json.RawMessage
+	values := make([]string, len(r.names))
+	for i, c := range r.in.Columns {
+		if !r.command.Uses(i) {
+			continue
+		}
+		raw := bytes.TrimSpace(record)
+		if !c.GetWhole() {
+			if fields == nil && json.Unmarshal(record, &fields) != nil {
+				return nil, fmt.Errorf("{%s} needs a valid JSON object", c.GetName())
+			}
+			raw = fields[cmp.Or(c.GetMember(), c.GetName())]
+		}
+		if json.Unmarshal(raw, &values[i]) != nil {
+			values[i] = string(raw)
+		}
+	}
+	return values, nil
+}

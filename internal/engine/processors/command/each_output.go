@@ -1,0 +1,82 @@
+package command
+
+import (
+	"bytes"
+	"io"
+	"os"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// heldBytes is how much of a run's output stays in memory. The rest goes to a temporary file.
+const heldBytes = 256 << 10
+
+// runOutput holds the output of one run after another, until the run has succeeded.
+type runOutput struct {
+	program *program
+	attempt *processor.Attempt
+	out     processor.Output
+	text    format.Joiner
+	passed  bool // an earlier run had output
+
+	start     []byte
+	file      *os.File // nil until a run needs it
+	fileBytes int64
+}
+
+func newRunOutput(p *program, a *processor.Attempt, out processor.Output) *runOutput {
+	return &runOutput{program: p, attempt: a, out: out, text: format.Joiner{To: out}}
+}
+
+// Write adds to the current run's output.
+func (o *runOutput) Write(p []byte) (int, error) {
+	if len(o.start) < heldBytes {
+		o.start = append(o.start, p...)
+		return len(p), nil
+	}
+	if o.file == nil {
+		folder, err := o.attempt.TempDir()
+		if err == nil {
+			o.file, err = os.CreateTemp(folder, "output-")
+		}
+		if err != nil {
+			return 0, err
+		}
+	}
+	n, err := o.file.WriteAt(p, o.fileBytes)
+	o.fileBytes += int64(n)
+	return n, err
+}
+
+// reset drops the output of the previous run.
+func (o *runOutput) reset() { o.start, o.fileBytes = o.start[:0], 0 }
+
+// pass passes the current run's output on. Only the first run of a batch keeps its CSV header.
+func (o *runOutput) pass() error {
+	start, step := o.start, o.program.step
+	if len(start) == 0 {
+		return nil
+	}
+	if o.passed && len(step.GetHeader()) > 0 {
+		start = format.WithoutHeader(start, step.GetHeader())
+	}
+	o.passed = true
+	var all io.Reader = bytes.NewReader(start)
+	if o.fileBytes > 0 {
+		all = io.MultiReader(all, io.NewSectionReader(o.file, 0, o.fileBytes))
+	}
+	if step.GetOptions().GetOutputFormat() == pb.Format_FORMAT_ARROW {
+		return o.program.explainArrow(CopyArrow(all, o.out))
+	}
+	o.text.Next()
+	_, err := io.Copy(&o.text, all)
+	return err
+}
+
+func (o *runOutput) close() {
+	if o.file != nil {
+		o.file.Close()
+	}
+}

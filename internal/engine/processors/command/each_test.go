@@ -1,0 +1,64 @@
+package command
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// runEach runs a script for each line of a text, as one batch.
+func runEach(t *testing.T, a *attempt, rules processor.CallRules, script, lines string) (string, processor.CallReport) {
+	t.Helper()
+	s := New(&pb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: true}, Each: true}, nil)
+	defer s.Close()
+	rules.MayStop = true
+	a.Calls = processor.NewCalls(rules)
+	var out sink
+	if err := s.Run(t.Context(), &a.Attempt, texts(lines), &out); err != nil {
+		t.Fatal(err)
+	}
+	return out.String(), a.Calls.Report()
+}
+
+func TestOnlyAFailedRunIsRepeatedAndItsOutputIsDropped(t *testing.T) {
+	a, permits := newAttempt(t), 0
+	a.Permit = func(context.Context) error { permits++; return nil }
+	got, report := runEach(t, a, processor.CallRules{Retries: 1},
+		`cat; printf %s {#}{}; case {}$MILLRACE_ATTEMPT in b2|c*) head -c 1000000 /dev/zero; exit 3; esac`, "a\nb\nc\nd\n")
+	if got != "101a\n102b" || permits != 5 || a.records != 2 {
+		t.Errorf("%d permits, %d records, output %.100q", permits, a.records, got)
+	}
+	if report.Stop == nil || report.Stop.Index != 2 || report.Failure.Detail.GetExitStatus() != 3 {
+		t.Errorf("the report is %+v", report)
+	}
+	if err := shell(t, nil, "cat").Run(t.Context(), &a.Attempt, texts("a\nb\n"), &sink{}); err != nil || permits != 6 {
+		t.Errorf("a program that reads a batch: %d permits in all, %v", permits, err)
+	}
+}
+
+func TestLargeOutputsOfRunsAreComplete(t *testing.T) {
+	got, _ := runEach(t, newAttempt(t), processor.CallRules{}, "yes {} | head -n {}00000", "9\n4\n")
+	if got != strings.Repeat("9\n", 900000)+strings.Repeat("4\n", 400000) {
+		t.Errorf("got %d bytes", len(got))
+	}
+}
+
+func TestAnOverdueBatchHandsItsRunsBack(t *testing.T) {
+	got, report := runEach(t, newAttempt(t), processor.CallRules{For: time.Nanosecond}, "echo", "a\nb\n")
+	if got != "a\n" || report.Stop == nil || report.Stop.Index != 1 || report.Failure != nil {
+		t.Errorf("got %q and %+v", got, report)
+	}
+}
+
+func TestARecordCanFailItsRunWithoutAStatus(t *testing.T) {
+	for want, line := range map[string]string{"ran longer": "1000", "NUL": "a\x00", "longer than the system": strings.Repeat("x", 1<<19)} {
+		_, report := runEach(t, newAttempt(t), processor.CallRules{Timeout: time.Millisecond}, "exec sleep {} #{}{}{}", line)
+		if report.Failure == nil || !strings.Contains(report.Failure.Error(), want) {
+			t.Errorf("%s: the failure is %v", want, report.Failure)
+		}
+	}
+}

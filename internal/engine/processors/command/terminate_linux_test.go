@@ -1,0 +1,49 @@
+package command
+
+import (
+	"context"
+	"os"
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+// cancelWhenReady runs a script, and cancels it when it writes to standard error.
+func cancelWhenReady(t *testing.T, in *box.Box, each bool, script string) {
+	t.Helper()
+	s := New(&pb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: true}, Each: each}, in)
+	defer s.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	a := newAttempt(t)
+	a.Log = func([]byte) { cancel() }
+	failure(t, s.Run(ctx, &a.Attempt, texts("a\n"), &sink{}), pb.OutcomeClass_OUTCOME_CLASS_CANCELLED)
+}
+
+// The outer shell dies of SIGTERM at once, and its child still gets time.
+func TestAStoppedProgramCanCleanUp(t *testing.T) {
+	const child = `sh -c 'trap "seq 100000 | sort >/dev/null && touch $0; exit" TERM; sh -c "echo >&2; exec sleep 1000" & wait' `
+	check := func(t *testing.T, in *box.Box, folder string) {
+		for _, launcher := range []string{"", "setsid "} {
+			for _, each := range []bool{false, true} {
+				cancelWhenReady(t, in, each, launcher+child+folder+"/clean; true")
+				if err := os.Remove(folder + "/clean"); err != nil {
+					t.Errorf("launcher %q, each %v: %v", launcher, each, err)
+				}
+			}
+		}
+	}
+	check(t, nil, t.TempDir())
+	t.Run("in a sandbox", func(t *testing.T) {
+		f := newFort(t)
+		check(t, f.Box, f.dir+"/data")
+	})
+}
+
+func TestAProgramThatIgnoresSIGTERMIsKilled(t *testing.T) {
+	defer func(before time.Duration) { termGrace = before }(termGrace)
+	termGrace = time.Millisecond
+	cancelWhenReady(t, nil, false, `trap "" TERM; echo >&2; sleep 10000`)
+}

@@ -1,0 +1,102 @@
+package placeholder
+
+import (
+	"os/exec"
+	"strings"
+	"testing"
+)
+
+func argvOf(argv []string, shell bool, names Names, v Values) ([]string, error) {
+	c, err := New(argv, shell, names)
+	if err != nil {
+		return nil, err
+	}
+	return c.Argv(v)
+}
+
+func TestArguments(t *testing.T) {
+	one := func(value string) Values { return Values{Whole: []string{value}, Number: 7} }
+	row := Values{Whole: []string{"a b", "d/{}.x"}, Columns: []string{"a b", "d/{}.x"}}
+	const all = "{} {.} {/} {//} {/.}"
+	for _, test := range []struct {
+		line   string
+		values Values
+		want   string
+	}{
+		{all + " {#}", one("a/b.c/d.tar.gz"), "a/b.c/d.tar.gz|a/b.c/d.tar|d.tar.gz|a/b.c|d.tar|7"},
+		{all, one("http://a.org/b"), "http://a.org/b|http://a.org/b|b|http://a.org|b"},
+		{all, one("/.rc"), "/.rc|/|.rc|/|"},
+		{all, one("-rf"), "-rf|-rf|-rf|.|-rf"},
+		{all + " x/{/} x_{/} if={}", Values{Whole: []string{"-d/-f.x"}, Paths: true}, "./-d/-f.x|./-d/-f|./-f.x|./-d|./-f|x/-f.x|x_-f.x|if=./-d/-f.x"},
+		{"-v", row, "-v|a b|d/{}.x"},
+		{"{2} {name} {file/.} <{}>", row, "d/{}.x|a b|{}|<a b d/{}.x>"},
+		{"{1} {0} {3} {print} ${1} ${name} ${#} {{}} {{name}} {{other}} {a:{1}}", row, "a b|{0}|{3}|{print}|${1}|${name}|${#}|{}|{name}|{{other}}|{a:a b}"},
+	} {
+		argv, err := argvOf(strings.Fields("p "+test.line), false, Names{"name", "file"}[:len(test.values.Columns)], test.values)
+		if got := strings.Join(argv, "|"); err != nil || got != "p|"+test.want {
+			t.Errorf("%s: got %s, %v", test.line, got, err)
+		}
+	}
+}
+
+func TestValuesAreNeverScriptText(t *testing.T) {
+	const value = "a  b;$(echo x) `echo y` '\" \\ * $HOME\nEOF\n#"
+	for script, want := range map[string]string{
+		`printf '[%s]'`: "[V]",
+		`printf '[%s]' {} "{}" '{}' x{}y "it's {}" '"{}' \'{}`: `[V][V][V][xVy][it's V]["V]['V]`,
+		`printf '[%s]' "$(printf %s '{}' {} "{}")" "\{}" $#`:   `[VVV][\V][0]`,
+		"printf '[%s]' \"`printf %s {} '{}'`\"":                "[VV]",
+		`f() { printf '[%s]' {} ${1}; }; f x`:                  "[V][x]",
+		"# don't\nA={} printenv A":                             "V\n",
+		"A={} printenv A":                                      "V\n",
+		"cat <<EOF\n'{}\nEOF\nprintf %s '{}'":                  "'V\nV",
+		`printf '[%s]' $(({#} << 1)) ${none:-{}}`:              "[14][V]",
+	} {
+		argv, err := argvOf([]string{script}, true, nil, Values{Whole: []string{value}, Number: 7})
+		if err != nil {
+			t.Fatalf("%s: %v", script, err)
+		}
+		for _, shell := range []string{Shell, "bash"} {
+			if _, err := exec.LookPath(shell); err != nil {
+				continue
+			}
+			got, err := exec.Command(shell, argv[1:]...).CombinedOutput()
+			if err != nil || string(got) != strings.ReplaceAll(want, "V", value) {
+				t.Errorf("%s: %s: got %q, %v", shell, script, got, err)
+			}
+		}
+	}
+}
+
+func TestRefusals(t *testing.T) {
+	v := Values{Whole: []string{"a[$(x)]"}, Columns: []string{"\x00"}}
+	for _, first := range []string{"{}", "./{name}", "{{}}"} {
+		if _, err := argvOf([]string{first, "x"}, false, Names{"name"}, v); err != ErrFirstWord {
+			t.Errorf("%s: %v", first, err)
+		}
+	}
+	for script, want := range map[string]string{
+		"{}": "first word", ` "./{1}" x`: "first word", "A=1 {}": "first word", "a;": "no place", "a |\n": "no place", "a # b": "no place",
+		"a; B=1": "no place", "echo $(( (1) + {} ))": "integer", "cat <<'E'\n{}\nE": "here-document", "a {name}": "NUL",
+	} {
+		if _, err := argvOf([]string{script}, true, Names{"name"}, v); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v", script, err)
+		}
+	}
+}
+
+func FuzzCommand(f *testing.F) {
+	f.Add(`a '{}' "$(b {1/})" {{}} ${#} {${}} ${{}}`, "x;y")
+	f.Fuzz(func(t *testing.T, text, value string) {
+		if escaped := Escape(text); len(In(escaped)) > 0 || Unescape(escaped) != text {
+			t.Errorf("escaped as %q", escaped)
+		}
+		script := func(value string) ([]string, error) {
+			return argvOf([]string{text}, true, Names{"a"}, Values{Whole: []string{value}, Columns: []string{value}})
+		}
+		got, err := script(value)
+		if want, other := script("1"); err == nil && other == nil && got[2] != want[2] {
+			t.Errorf("the script depends on the value: %q", got[2])
+		}
+	})
+}

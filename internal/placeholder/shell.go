@@ -1,0 +1,189 @@
+package placeholder
+
+import (
+	"errors"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+var (
+	// inFirstWord matches the text before a placeholder in the program's name, which may follow assignments.
+	inFirstWord = regexp.MustCompile(`^[\s(]*(\w+=[^\s;&|"'(` + "`" + `]*[ \t]+)*[^\s=<>;&|]*$`)
+	// beforeCommand matches the end of a script after which a word would be a new command.
+	beforeCommand = regexp.MustCompile(`(^|[^\\])[;&|\n](\s*\w+=\S*)*$`)
+)
+
+// ErrNoPlace is the error for a script without placeholders, to which no value can be appended.
+var ErrNoPlace = errors.New("has no place for the value at its end: write {} where the value belongs")
+
+// newScript parses a shell script, and changes its quotes so that a variable expands at each placeholder.
+func newScript(text string, names Names) (*Command, error) {
+	w := names.parse(text)
+	if len(w.holes) == 0 {
+		text = strings.TrimSpace(text)
+		var q quoting
+		if q.read(text); len(q.open) > 0 || beforeCommand.MatchString(text) {
+			return nil, ErrNoPlace
+		}
+		w = names.parse(text + " {}")
+	}
+	if inFirstWord.MatchString(w.holes[0].before) {
+		return nil, ErrFirstWord
+	}
+	var q quoting
+	reopen := ""
+	for i, h := range w.holes {
+		escaping := q.read(h.before)
+		h.before, reopen = reopen+h.before, ""
+		switch {
+		case q.in(literalDocument):
+			return nil, errors.New("has a placeholder in a quoted here-document: write <<EOF instead of <<'EOF'")
+		case q.in(single): // the double quotes keep several values in one word
+			h.before, reopen = h.before+`'"`, `"'`
+		case escaping:
+			h.before += `\`
+		}
+		h.integer = q.inArithmetic()
+		w.holes[i] = h
+	}
+	w.rest = reopen + w.rest
+	return &Command{words: []word{w}, shell: true}, nil
+}
+
+// construct is a part of a script with its own rules for quotes.
+type construct int
+
+const (
+	single construct = iota
+	double
+	backquotes
+	substitution // $(…)
+	parentheses
+	arithmetic
+	comment
+	document
+	literalDocument
+)
+
+// quoting follows the constructs of a script. If it misreads one, the program gets a variable's name or
+// stray quotes, but the shell still parses no value.
+type quoting struct {
+	open []construct
+	// delimiter ends the latest here-document. Next is that document until its first line begins.
+	delimiter string
+	next      []construct
+	inWord    bool
+}
+
+func (q *quoting) in(kinds ...construct) bool {
+	return len(q.open) > 0 && slices.Contains(kinds, q.open[len(q.open)-1])
+}
+
+func (q *quoting) push(kinds ...construct) { q.open = append(q.open, kinds...) }
+func (q *quoting) pop()                    { q.open = q.open[:len(q.open)-1] }
+
+func (q *quoting) toggle(kind construct) {
+	if q.in(kind) {
+		q.pop()
+	} else {
+		q.push(kind)
+	}
+}
+
+// maxDepth limits the search for $((, so that parsing takes linear time.
+const maxDepth = 100
+
+// inArithmetic reports whether the shell evaluates the text here.
+func (q *quoting) inArithmetic() bool {
+	for i, kind := range slices.Backward(q.open) {
+		if kind == arithmetic || len(q.open)-i > maxDepth {
+			return true
+		}
+		if kind == substitution || kind == backquotes {
+			break
+		}
+	}
+	return false
+}
+
+// read reads the text up to a placeholder, and reports whether it ends in a backslash that escapes.
+func (q *quoting) read(text string) (escaping bool) {
+	at := 0
+	for at < len(text) {
+		c := text[at]
+		at += q.token(text[at:])
+		q.inWord = strings.IndexByte(" \t\n;&|(", c) < 0
+	}
+	q.inWord = true
+	return at > len(text)
+}
+
+// token reads the start of a text, and returns how many bytes it has used.
+func (q *quoting) token(text string) int {
+	switch c := text[0]; {
+	case q.in(single):
+		if c == '\'' {
+			q.pop()
+		}
+	case c == '\n':
+		q.beginLine(text[1:])
+	case q.in(comment, literalDocument):
+	case c == '\\':
+		return 2
+	case c == '`':
+		q.toggle(backquotes)
+	case strings.HasPrefix(text, "$(("):
+		q.push(arithmetic, arithmetic)
+		return 3
+	case strings.HasPrefix(text, "$("):
+		q.push(substitution)
+		return 2
+	case q.in(document):
+	case c == '"':
+		q.toggle(double)
+	case !q.in(double):
+		return q.unquoted(text)
+	}
+	return 1
+}
+
+var hereDocument = regexp.MustCompile(`^<<-?[ \t]*(["'\\]?)([\w.-]+)["']?`)
+
+// unquoted is token for the syntax that quotes turn off.
+func (q *quoting) unquoted(text string) int {
+	switch c := text[0]; {
+	case c == '\'':
+		q.push(single)
+	case c == '#' && !q.inWord:
+		q.push(comment)
+	case strings.HasPrefix(text, "(("): // arithmetic if the shell is bash
+		q.push(arithmetic)
+	case c == '(':
+		q.push(parentheses)
+	case c == ')' && q.in(parentheses, substitution, arithmetic):
+		q.pop()
+	case strings.HasPrefix(text, "<<") && !q.inArithmetic():
+		found := hereDocument.FindStringSubmatch(text)
+		if found == nil {
+			return 2
+		}
+		if q.delimiter, q.next = found[2], []construct{document}; found[1] != "" {
+			q.next[0] = literalDocument
+		}
+		return len(found[0])
+	}
+	return 1
+}
+
+// beginLine ends a comment, and begins or ends a here-document.
+func (q *quoting) beginLine(text string) {
+	if q.in(comment) {
+		q.pop()
+	}
+	q.open, q.next = append(q.open, q.next...), nil
+	line, _, ended := strings.Cut(text, "\n")
+	if q.in(document, literalDocument) && ended && strings.TrimLeft(line, "\t") == q.delimiter {
+		q.pop()
+	}
+}

@@ -48,7 +48,7 @@ func (l *Ledger) callFor(t *task) time.Duration {
 
 // learnCalls passes the timing of a successful batch to callPace.
 func (k *work) learnCalls(x *lease, o *pb.Outcome) {
-	seeking := max(o.Seeking.AsDuration(), 0)
+	seeking := o.Seeking.AsDuration()
 	k.callPace.Learn(cut.Timing{
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
 		Calling: workTime(o) - seeking, Seeking: seeking,
@@ -58,7 +58,7 @@ func (k *work) learnCalls(x *lease, o *pb.Outcome) {
 
 // workTime is an attempt's time without the start of its process.
 func workTime(o *pb.Outcome) time.Duration {
-	return o.Elapsed.AsDuration() - max(o.Loading.AsDuration(), 0)
+	return o.Elapsed.AsDuration() - o.Loading.AsDuration()
 }
 
 // callsForLimit returns the largest batch of a stage that ends after some results. All slots together
@@ -67,89 +67,144 @@ func (k *work) callsForLimit(slots int) plan.Position {
 	made := k.durable.Sum.GetRecordsOut()
 	needed := float64(k.durable.Done.Size) // without any result, the positions double
 	if made > 0 {
-		needed *= float64(k.plan.GetPrefixLimit()-made) / float64(made)
+		needed *= float64(max(k.plan.GetPrefixLimit()-made, 1)) / float64(made)
 	}
 	return plan.Position(max(min(needed/float64(2*slots), float64(k.durable.Width)), 1))
 }
 
 // enoughAt returns the last position that a LIMIT may need. Once the finished batches have enough
-// results, only the gaps between them are still needed.
+// results, only the gaps between them are still needed. Nothing is needed after a record that would
+// fail the job.
 func (k *work) enoughAt() plan.Position {
-	done := k.durable.Done.List
-	if k.calls() == nil || !k.limited() || len(done) == 0 {
-		return k.durable.Width
+	g, last := k.durable, k.durable.Width
+	if k.calls() == nil || !k.limited() {
+		return last
 	}
-	made := int64(0)
-	for _, x := range done {
+	if t := k.firstBad; t != nil && t.phase != taskDropped {
+		last = t.from
+	}
+	if g.Sum.GetRecordsOut() < k.plan.GetPrefixLimit() { // the usual case needs no search
+		return last
+	}
+	made := g.Records
+	for _, x := range g.Done.List[g.Done.After(g.Front):] {
 		if made += x.Value.GetRecords(); made >= k.plan.GetPrefixLimit() {
-			return x.From
+			return min(last, x.From)
 		}
 	}
-	return k.durable.Width
+	return last
+}
+
+// reportedRange returns the positions for which an outcome has results, or else a failure. The rest of a
+// stopped batch may be done already when a new leader gets the outcome.
+func reportedRange(o *pb.Outcome) plan.Range {
+	r := plan.RangeOf(o.Range)
+	switch {
+	case o.Stop == nil:
+	case o.Stop.At > int64(r.From):
+		r.To = plan.Position(o.Stop.At)
+	default:
+		r.To = plan.Position(o.Stop.FailedTo)
+	}
+	return r
+}
+
+// refuseStop fails the attempt of a faulty worker that has ended a batch early without permission.
+func (l *Ledger) refuseStop(x *lease, w *workers.Worker, o *pb.Outcome) {
+	const reason = "the worker has ended a batch early, which its stage doesn't allow"
+	l.promise(Acknowledge{w.Worker, w.Session, plan.FenceOf(o.Fence), reason})
+	if x != nil {
+		l.batchFailed(x, &pb.Outcome{Class: plan.ClassRetryable, Failure: &pb.Failure{Message: reason, ExitStatus: -1}, Elapsed: o.Elapsed})
+	}
 }
 
 // batchStopped handles a successful attempt that ended early. X is its lease, or nil if that has ended.
 func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *pb.Outcome) {
 	k := l.jobs[plan.JobID(o.Range.Job)].work
-	current := x != nil && !x.duplicate && !x.readopted // otherwise the failure may be counted already
 	from, to := plan.Position(o.Stop.At), plan.Position(o.Stop.FailedTo)
-	var t *task
+	var failed *task
 	switch {
 	case o.Stop.At > o.Range.From:
 		done := plan.Copy(o)
-		done.Range = &pb.Range{Job: o.Range.Job, Stage: o.Range.Stage, From: o.Range.From, To: o.Stop.At}
+		done.Range = reportedRange(o).Proto()
 		l.batchDone(x, w, done)
 	case x == nil:
-	case !current:
+	case x.duplicate:
 		l.end(x, returned, "")
 	default:
 		l.end(x, reported, "")
 		k.job.time.Retried += x.slotTime(o.Elapsed.AsDuration())
-		if t = x.task; t.to != to {
+		if t := x.task; t.to == to {
+			failed = t
+		} else {
 			l.cancelRange(k, t.from, t.to, "the batch has stopped")
-			t = nil
 		}
 	}
 	l.newWork = true
-	stageRuns := l.jobs[k.job.ID] == k.job && k.job.work == k // a LIMIT or too many bad records may have ended it
-	if current && stageRuns && o.Stop.Failure != nil {
-		if t == nil {
-			t = l.addTask(k, from, to)
-			t.tries = 1
-		}
-		l.callFailed(t, w, attemptError{
+	stageRuns := l.jobs[k.job.ID] == k.job && k.job.work == k     // a LIMIT or too many bad records may have ended it
+	if stageRuns && o.Stop.Failure != nil && k.isFree(from, to) { // otherwise the record has a task, or is done
+		failed = l.addTask(k, from, to)
+		failed.tries = max(failed.tries, 1)
+	}
+	if failed != nil {
+		l.callFailed(failed, w, attemptError{
 			class: plan.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
-			fence: x.fence, worker: w.Worker, attempt: t.tries,
+			fence: plan.FenceOf(o.Fence), worker: w.Worker, attempt: failed.tries,
 		})
 	}
 	l.requeue(k.job)
 }
 
+// isFree reports whether all positions of a range are free.
+func (k *work) isFree(from, to plan.Position) bool {
+	i := k.free.After(from)
+	return i < len(k.free.List) && k.free.List[i].From <= from && to <= k.free.List[i].To
+}
+
 // callFailed decides about a record that has failed in all its calls. It is bad, but first gets one
-// call on another worker, because the cause may lie in the machine.
+// call on another worker, because the cause may lie in the machine. The breaker doesn't count it.
 func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
-	k, calls := t.work, t.work.calls()
-	mayTryElsewhere := !t.lastCall && !calls.Final && !t.runsOnce()
-	if mayTryElsewhere {
-		l.blameWorker(w, t)
-		l.exclude(t, w, e)
+	if t.noteFailedCall(); !t.work.calls().Final && !t.runsOnce() {
+		l.blameWorker(w, t) // a second worker's failure excuses the first
 	}
+	if !t.ran {
+		l.exclude(t, w, e)
+		t.ran = !l.hasCandidate(t, false)
+	}
+	t.remember(e, l.now)
+	t.lastErr = e
+	l.totals.Failed[e.class]++
+	l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true, Call: true})
+	if t.ran || t.work.job.overBudget() {
+		l.giveUpCall(t)
+	} else {
+		l.makeReady(t)
+	}
+}
+
+// noteFailedCall adds an attempt to the task's history in which its record failed in all calls.
+func (t *task) noteFailedCall() {
+	calls := t.work.calls()
 	if !t.lastCall {
 		t.spent += calls.Retries
 	}
-	t.remember(e, l.now)
-	t.lastErr, t.indivisible, t.lastCall = e, true, true
-	l.totals.Failed[e.class]++
-	l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true})
 	if calls.Retries > 0 {
-		k.called.Add(t.from, t.to)
+		t.work.called.Add(t.from, t.to)
+	}
+	t.ran = t.lastCall || calls.Final || t.runsOnce()
+	t.indivisible, t.lastCall = true, true
+}
+
+// giveUpCall sets a record aside that gets no further call, or fails its job.
+func (l *Ledger) giveUpCall(t *task) {
+	k := t.work
+	if !k.job.allowsBad() && t.from < k.enoughAt() {
+		k.firstBad = t
 	}
 	switch {
 	case k.job.overBudget():
 		l.failJobBy(t, spentReason(t)+overBudget)
-	case mayTryElsewhere && l.hasCandidate(t, false):
-		l.makeReady(t)
-	case !calls.Final && k.job.allowsBad() && k.onlyFails(t):
+	case !k.calls().Final && k.job.allowsBad() && k.onlyFails(t):
 		l.failJobBy(t, "no call succeeded")
 	default:
 		l.setAside(t)

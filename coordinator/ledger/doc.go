@@ -39,12 +39,26 @@
 // The phase is independent of the task's kind. A task that searches for a bad record goes through
 // the same phases with leases of kind halve, and then of kind set aside.
 //
+// # Stages of calls
+//
+// A batch that calls the user's code may stop before any record. The positions before the stop are
+// done, and the later ones are free again. A failed record becomes a task of its own. It gets at most
+// one more call, on another worker, and is then set aside without halving.
+//
+// No batch is stopped for being slow, unless its job or the operator has set a time limit.
+//
 // # Where each rule is
 //
 //   - May this batch run on this worker? fit in fit.go.
 //   - Why is this job waiting? Explain in explain.go.
 //   - When does a lease start and end? grant in grant.go, adopt in workers.go, end in grant.go.
 //   - How large is the next batch? End in cut/late.go.
+//   - How large is a batch of calls, and when does it hand records back? CallPace in cut/calls.go.
+//   - What follows a batch that ends early, or a failed call? batchStopped, callFailed in calls.go.
+//   - When does a LIMIT stop the calls? callsForLimit, enoughAt in calls.go.
+//   - Which records count as repeated? withRepeats in calls.go.
+//   - Which leases share a slot? needsNoSlot, inviteGuests in guests.go.
+//   - Which positions does a stage over records have? countRecords in state/graph.go.
 //   - How many batches does an exchange get? batches in cut/partitions.go.
 //   - Which outputs does a batch read? inputs in reads.go.
 //   - When are a stage's outputs deleted? release in state/graph.go, dropReleased in reads.go.
@@ -56,7 +70,8 @@
 //   - Does a failure cost a retry, or exclude the worker? failures in failures.go.
 //   - Is a failed batch retried, halved or set aside? decide in failures.go, giveUp in bad.go.
 //   - Which batches run alone after a crash, and when does the job fail? isolate in crash.go.
-//   - May a batch run twice? runsOnce in norerun.go.
+//   - May a batch run twice? runsOnce in norerun.go, speculates in race.go.
+//   - Which stages does a retry of dead letters run? retryFrom in state/reopen.go.
 //   - Can a failed job continue, and from where? resumable in jobs.go, reopen in state/reopen.go.
 //   - May a job start again with wider types? MayRestart in state/restart.go.
 //   - Is a worker dead, or quarantined? Dead in workers/worker.go, Fail in workers/worker.go.

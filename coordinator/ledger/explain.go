@@ -124,7 +124,7 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		reasons = append(reasons, l.explainWorkers(next)...)
 	} else if k.unpacked {
 		reasons = append(reasons, why.Reason{Kind: why.Packing})
-	} else if k.free.Size+plan.Position(len(k.ready)) > 0 && k.withheld == 0 && !k.isSerial() {
+	} else if k.hasUnleased() && k.withheld == 0 && !k.isSerial() {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
 	} else if leased > 0 && !k.isSerial() { // a stream with a lease is running
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased})
@@ -133,6 +133,12 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		reasons = append(reasons, why.Reason{Kind: why.Later, Name: plan.Label(k.job.Plan, n+1), N: int(k.durable.Done.Size), M: int(k.durable.Width)})
 	}
 	return reasons
+}
+
+// hasUnleased reports whether positions that the stage needs are free, or in a ready batch.
+func (k *work) hasUnleased() bool {
+	last := k.enoughAt()
+	return k.free.Size > 0 && k.free.List[0].From <= last || len(k.ready) > 0 && k.ready[0].from <= last
 }
 
 // next returns the stage's next batch to lease, or nil.

@@ -111,7 +111,15 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	if x.Gpus != 0 {
 		s += fmt.Sprintf(" on GPUs %#b", x.Gpus)
 	}
-	if x.Slots != 1 {
+	if x.CallFor != nil {
+		s += fmt.Sprintf(", calls for %v", x.CallFor.AsDuration().Round(time.Millisecond))
+	}
+	if x.LastCall {
+		s += ", last call"
+	}
+	if x.Guest {
+		s += ", guest"
+	} else if x.Slots != 1 {
 		s += fmt.Sprintf(", %d slots", x.Slots)
 	}
 	return s

@@ -16,6 +16,9 @@ import (
 // callsPerHost is the concurrency for which a stage gets one more process, if there is another worker.
 const callsPerHost = 64
 
+// maxSharedCalls bounds the leases of such a stage, because neither slots nor credit bound its guests.
+const maxSharedCalls = 10_000
+
 // shared reports whether the stage's leases on a worker share a slot.
 func (k *work) shared() bool { return k.calls().GetShared() && k.hasRecords() }
 
@@ -23,7 +26,7 @@ func (k *work) shared() bool { return k.calls().GetShared() && k.hasRecords() }
 func (k *work) concurrency() int {
 	limit := int(k.job.Settings.Limits.GetConcurrency())
 	if k.shared() {
-		return cmp.Or(limit, api.DefaultSharedCalls)
+		return min(cmp.Or(limit, api.DefaultSharedCalls), maxSharedCalls)
 	}
 	return limit
 }

@@ -75,6 +75,7 @@ type work struct {
 	pace          pace
 	callPace      cut.CallPace
 	called        cut.Set  // positions that the user's code has seen in attempts that don't count
+	firstBad      *task    // the first record that fails the job unless a LIMIT ends it before; may be nil
 	hosts         []*lease // the next one to get a guest first
 	breaker       breaker
 	suspects      bool       // a task may be a suspect
@@ -191,6 +192,9 @@ func (l *Ledger) beginWork(j *job) {
 		t.isolated = x.Value.Isolated
 		mayBeNewHalf := j.allowsBad() && t.lastErr.class != plan.ClassExpired // a half inherits a failure without having run
 		t.ran = t.runsOnce() && t.spent > 0 && !mayBeNewHalf
+		for range x.Value.Calls {
+			t.noteFailedCall()
+		}
 		l.backOff(t)
 	}
 }

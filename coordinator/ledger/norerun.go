@@ -29,7 +29,7 @@ func (k *work) runsUsersCode() bool {
 // runsOnce reports whether the task may be started only once.
 func (t *task) runsOnce() bool { return t.kind == plan.KindProcess && t.work.runsOnce() }
 
-// usedUp reports whether the task has had its only attempt.
+// usedUp reports whether the task has had its only attempt, or its last call.
 func (t *task) usedUp() bool { return t.ran && t.kind == plan.KindProcess }
 
 // interrupt records that a batch's only attempt was stopped from outside.
@@ -45,6 +45,8 @@ func (l *Ledger) interrupt(x *lease, reason string) {
 func (l *Ledger) abandon(t *task) {
 	j, interrupted := t.work.job, t.lastErr.class == plan.ClassExpired
 	switch {
+	case t.lastCall:
+		l.giveUpCall(t)
 	case interrupted && j.leases > 0:
 		l.delay(t, time.Second)
 	case interrupted:

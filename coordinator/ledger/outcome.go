@@ -29,7 +29,7 @@ func (l *Ledger) outcomesReported(e OutcomesReported) {
 // outcome handles the end of an attempt. A success counts if its range is still needed, even if it
 // is late or another leader granted the lease.
 func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
-	fence, r, elapsed := plan.FenceOf(o.Fence), plan.RangeOf(o.Range), o.Elapsed.AsDuration()
+	fence, r, elapsed := plan.FenceOf(o.Fence), reportedRange(o), o.Elapsed.AsDuration()
 	x := l.leases[fence]
 	if x != nil && x.worker != w {
 		x = nil
@@ -38,7 +38,8 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 	if plan.Succeeded(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), x.whyNotOf(o))
 		if refused == "" && o.Stop != nil && !l.jobs[r.Job].work.mayStop() {
-			refused = "its batch may not end early"
+			l.refuseStop(x, w, o)
+			return
 		}
 	}
 	if refused != "" && (l.state.Holds(r, o.Output.GetObject()) || l.state.HoldsLetters(r.Job, o.Letters.GetObject())) {

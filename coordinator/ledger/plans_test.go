@@ -2,16 +2,18 @@ package ledger_test
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// makePlan builds a plan from two arguments:
+// makePlan builds a plan from these arguments:
 //
 //	fragments=EXTENT[r][w][:CUT…]     r: records; w: whole
 //	stages=RULE[^N][!][>][+]          ^N: LIMIT N; !: commits; >: serial; +: may be merged
+//	calls=[stop][,final][,shared]     the last stage makes calls
 //
 // RULE is late, one, batches:N, records:N, bytes:N, collect or replan. See graphOf for inputs.
 func makePlan(a args) *pb.Plan {
@@ -58,6 +60,10 @@ func makePlan(a args) *pb.Plan {
 			}}
 		}
 		made.Stages = append(made.Stages, s)
+	}
+	if how := a.list("calls"); how != nil {
+		last := made.Stages[len(made.Stages)-1]
+		last.Calls = &pb.Calls{Positions: 1, MayStop: slices.Contains(how, "stop"), Final: slices.Contains(how, "final"), Shared: slices.Contains(how, "shared")}
 	}
 	return made
 }

@@ -395,7 +395,7 @@ func (h *harness) attached(a args) ledger.Event {
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.list(state) {
 			x := h.lease(name)
-			e.Leases = append(e.Leases, &pb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Gpus: x.Gpus, Started: state == "runs"})
+			e.Leases = append(e.Leases, &pb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: state == "runs"})
 		}
 	}
 	for _, verb := range []string{"done", "fatal"} {
@@ -419,6 +419,9 @@ func (h *harness) outcome(a args, lease string) *pb.Outcome {
 	}
 	x := h.lease(lease)
 	records := x.Range.To - x.Range.From
+	if a.named["stop"] != "" {
+		records = a.num("stop") - x.Range.From
+	}
 	if a.named["records"] != "" {
 		records = a.num("records")
 	}
@@ -446,6 +449,9 @@ func (h *harness) outcome(a args, lease string) *pb.Outcome {
 	}
 	if a.verb == "plan" || a.named["stages"] != "" {
 		o.Plan, o.Counters = makePlan(a), nil
+	}
+	if a.named["stop"] != "" { // with why, the record there has failed
+		o.Stop, o.Failure = &pb.Stop{At: a.num("stop"), FailedTo: a.num("stop") + 1, Failure: o.Failure}, nil
 	}
 	o.Last = a.has("last")
 	o.Loading = plan.Limit(a.time("loading"))

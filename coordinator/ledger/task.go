@@ -36,7 +36,7 @@ type history struct {
 	lastErr      attemptError
 	firstFailure plan.Time // of the task or of its original batch; 0 before
 	lastCall     bool      // the task is one record whose calls have used up their retries
-	ran          bool      // the task may start only once, and has started
+	ran          bool      // the task has started, and may not start again
 }
 
 // bisection is a task's place in the search for a bad record.

@@ -239,3 +239,27 @@ func TestAMergeReportsOneOutputAndNoPlan(t *testing.T) {
 		t.Errorf("got %+v, want one output and no plan", o)
 	}
 }
+
+func TestStopMustLieInsideItsBatch(t *testing.T) {
+	failed := &pb.Failure{Message: "no"}
+	for stop, valid := range map[*pb.Stop]bool{
+		{At: 11}: true, {At: 10}: false, {At: 20}: false, {At: -1}: false,
+		{At: 10, FailedTo: 11, Failure: failed}: true, {At: 19, FailedTo: 20, Failure: failed}: true,
+		{At: 9, FailedTo: 11, Failure: failed}: false, {At: 12, FailedTo: 12, Failure: failed}: false,
+		{At: 19, FailedTo: 21, Failure: failed}: false,
+	} {
+		for _, kind := range []plan.Kind{plan.KindProcess, plan.KindSetAside} {
+			o := &pb.Outcome{Kind: kind, Class: plan.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
+			if checkOutcome(o); plan.Succeeded(o.Class) != (valid && kind == plan.KindProcess) {
+				t.Errorf("%v with the stop %v has the class %v", kind, stop, o.Class)
+			}
+		}
+	}
+}
+
+func TestLoadingAndSeekingArePartsOfElapsed(t *testing.T) {
+	o := &pb.Outcome{Elapsed: durationpb.New(time.Second), Loading: durationpb.New(-time.Hour), Seeking: durationpb.New(time.Hour)}
+	if checkOutcome(o); o.Loading.AsDuration() != 0 || o.Seeking.AsDuration() != time.Second {
+		t.Errorf("got %v, want no loading and a second of seeking", o)
+	}
+}

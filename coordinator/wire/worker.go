@@ -100,6 +100,8 @@ func checkOutcome(o *pb.Outcome) {
 		elapsed := max(d.AsDuration(), 0)
 		*d = durationpb.Duration{Seconds: int64(elapsed / time.Second), Nanos: int32(elapsed % time.Second)}
 	}
+	o.Loading = clipDuration(o.Loading, o.Elapsed.AsDuration())
+	o.Seeking = clipDuration(o.Seeking, o.Elapsed.AsDuration()-o.Loading.AsDuration())
 	if o.Counters != nil {
 		clipCounters(o.Counters)
 	}
@@ -124,6 +126,14 @@ func checkOutcome(o *pb.Outcome) {
 			fail(o, plan.ClassFatal, err)
 		}
 	}
+}
+
+// clipDuration keeps a part of an attempt's time within the whole. Nil stays nil.
+func clipDuration(part *durationpb.Duration, whole time.Duration) *durationpb.Duration {
+	if part == nil {
+		return nil
+	}
+	return durationpb.New(min(max(part.AsDuration(), 0), whole))
 }
 
 // checkStop rejects a stop that lies outside its batch, or that brings the job no further.

@@ -1439,7 +1439,9 @@ type RangeFailed struct {
 	// The worker's error, if any.
 	Detail *millracev1.Failure `protobuf:"bytes,4,opt,name=detail" json:"detail,omitempty"`
 	// The batch has spent an attempt.
-	Spends        bool `protobuf:"varint,5,opt,name=spends" json:"spends,omitempty"`
+	Spends bool `protobuf:"varint,5,opt,name=spends" json:"spends,omitempty"`
+	// The range is one record, which has failed in all its calls.
+	Call          bool `protobuf:"varint,6,opt,name=call" json:"call,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1505,6 +1507,13 @@ func (x *RangeFailed) GetDetail() *millracev1.Failure {
 func (x *RangeFailed) GetSpends() bool {
 	if x != nil {
 		return x.Spends
+	}
+	return false
+}
+
+func (x *RangeFailed) GetCall() bool {
+	if x != nil {
+		return x.Call
 	}
 	return false
 }
@@ -2452,13 +2461,14 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04time\x18\t \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12%\n" +
 	"\x04plan\x18\n" +
 	" \x01(\v2\x11.millrace.v1.PlanR\x04plan\x12\x12\n" +
-	"\x04last\x18\v \x01(\bR\x04last\"\xd8\x01\n" +
+	"\x04last\x18\v \x01(\bR\x04last\"\xec\x01\n" +
 	"\vRangeFailed\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
 	"\x05class\x18\x03 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x16\n" +
-	"\x06spends\x18\x05 \x01(\bR\x06spends\"z\n" +
+	"\x06spends\x18\x05 \x01(\bR\x06spends\x12\x12\n" +
+	"\x04call\x18\x06 \x01(\bR\x04call\"z\n" +
 	"\fRangeCrashed\x12*\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +

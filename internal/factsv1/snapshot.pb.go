@@ -1122,6 +1122,7 @@ type FailedRange struct {
 	Class         millracev1.OutcomeClass `protobuf:"varint,5,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
 	Detail        *millracev1.Failure     `protobuf:"bytes,6,opt,name=detail" json:"detail,omitempty"`
 	Isolated      bool                    `protobuf:"varint,7,opt,name=isolated" json:"isolated,omitempty"`
+	Calls         uint32                  `protobuf:"varint,8,opt,name=calls" json:"calls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1203,6 +1204,13 @@ func (x *FailedRange) GetIsolated() bool {
 		return x.Isolated
 	}
 	return false
+}
+
+func (x *FailedRange) GetCalls() uint32 {
+	if x != nil {
+		return x.Calls
+	}
+	return 0
 }
 
 var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
@@ -1320,7 +1328,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
 	"\n" +
 	"has_output\x18\x02 \x03(\bR\thasOutput\x12-\n" +
-	"\aoutputs\x18\x03 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"\xf2\x01\n" +
+	"\aoutputs\x18\x03 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"\x88\x02\n" +
 	"\vFailedRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\x12\x14\n" +
@@ -1328,7 +1336,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\breported\x18\x04 \x03(\v2\x12.millrace.v1.FenceR\breported\x12/\n" +
 	"\x05class\x18\x05 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x1a\n" +
-	"\bisolated\x18\a \x01(\bR\bisolatedB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
+	"\bisolated\x18\a \x01(\bR\bisolated\x12\x14\n" +
+	"\x05calls\x18\b \x01(\rR\x05callsB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (
 	file_millrace_facts_v1_snapshot_proto_rawDescOnce sync.Once

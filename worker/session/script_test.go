@@ -106,10 +106,10 @@ func responseOf(t *testing.T, words []string) Response {
 			term = uint64(number(t, value))
 		case "attached":
 			r.Attached = &Attached{Term: term, Lease: 10 * time.Second, Heartbeat: time.Second, Keep: fences(value)}
-		case "grant": // lease*slots
+		case "grant": // lease*slots; a guest has 0
 			r.Grants = each(value, func(s string) Lease {
 				fence, slots, _ := strings.Cut(s, "*")
-				return Lease{Fence: fenceOf(t, fence), Slots: int(number(t, slots))}
+				return Lease{Fence: fenceOf(t, fence), Slots: int(number(t, slots)), Guest: slots == "0"}
 			})
 		case "ack", "refuse":
 			r.Acks = append(r.Acks, each(value, func(s string) Ack { return Ack{fenceOf(t, s), name == "refuse"} })...)

@@ -1,6 +1,7 @@
 package cut
 
 import (
+	"cmp"
 	"math"
 	"time"
 
@@ -25,7 +26,8 @@ type CallPace struct {
 	positions, seconds float64 // of recent batches, without seeking and loading
 	seeking            float64 // the recent seconds before a batch's first record
 	quickest           float64 // the seconds of the quickest batch
-	handsBack          bool    // a batch has run out of time between two calls
+	cheapest           float64 // the least seconds per call of any batch
+	handsBack          bool    // a batch about as quick as the quickest has run out of time between two calls
 }
 
 // Timing is the measurement of one batch of calls.
@@ -66,17 +68,17 @@ func (p *CallPace) Learn(t Timing) {
 		p.positions += size
 		return
 	}
+	perCall := seconds / max(min(size/p.call(), float64(t.Records)), 1)
+	p.quickest, p.cheapest = min(cmp.Or(p.quickest, seconds), seconds), min(cmp.Or(p.cheapest, perCall), perCall)
 	if t.HandedBack {
-		p.positions, p.seconds, p.handsBack = 0, 0, true
+		p.positions, p.seconds = 0, 0
+		p.handsBack = p.handsBack || seconds < patience*p.quickest
 		if t.Calling > patience*t.CallFor { // the batch's mean speed hides its last record
 			p.window = 0
 		}
 	}
 	p.positions, p.seconds = memory*p.positions+size, memory*p.seconds+seconds
 	p.seeking = memory*p.seeking + (1-memory)*t.Seeking.Seconds()
-	if p.quickest == 0 || seconds < p.quickest {
-		p.quickest = seconds
-	}
 }
 
 // call returns the positions of one call.
@@ -90,8 +92,13 @@ func (p *CallPace) speed() float64 {
 	return p.positions / p.seconds
 }
 
+// fixed estimates the seconds that a batch takes whatever its size, apart from seeking.
+func (p *CallPace) fixed() float64 { return p.quickest - p.cheapest }
+
 // target returns how many seconds of calls a batch should have.
-func (p *CallPace) target(s *Sizes) float64 { return max(s.Target.Seconds(), seekShare*p.seeking) }
+func (p *CallPace) target(s *Sizes) float64 {
+	return max(s.Target.Seconds(), seekShare*p.seeking, fixedShare*p.fixed())
+}
 
 // wanted returns the size of the next batch: a whole number of calls, and at most some positions.
 func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
@@ -101,7 +108,7 @@ func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 	}
 	size := math.Ceil(float64(a.Left) / float64(2*max(a.Slots, 1)))
 	if speed := p.speed(); speed > 0 {
-		size = min(max(size, speed*max(shortestBatch, p.seeking)), speed*seconds)
+		size = min(max(size, speed*max(shortestBatch, p.seeking+p.fixed())), speed*seconds)
 	}
 	if a.Most > 0 {
 		most = min(most, float64(a.Most))
@@ -118,7 +125,7 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 		return y.late(from, end, want, s.MaxFiles)
 	case y.whole[f] && a.Most == 0 && p.takesWhole(last-from, s, a):
 		return last
-	case p.call() > 1 || y.whole[f]: // another cut would make a call of another size
+	case y.whole[f], p.call() > 1 && y.unit == pb.Unit_UNIT_ROWS: // the end of a row group would make a smaller call
 		return from + want
 	}
 	return y.cutNear(f, from, last, from+want)

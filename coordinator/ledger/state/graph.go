@@ -197,7 +197,7 @@ type Release struct {
 func (j *Job) Released() []Release { return j.released }
 
 // release drops the outputs of the stages before current that no remaining stage reads. It keeps the
-// last stage, and the scans that a retry of dead letters may reuse.
+// last stage, and the stages that a retry of dead letters may reuse.
 func (j *Job) release(current int) {
 	read, again := make([]bool, len(j.Stages)), current
 	if from := j.retryFrom(j.Stages); from > 1 && j.Retriable() {
@@ -206,7 +206,7 @@ func (j *Job) release(current int) {
 	for n := again; n < len(j.Stages); n++ {
 		for _, r := range plan.Reads(j.Plan, n) {
 			for _, from := range r.Stages {
-				read[from] = true
+				read[from] = read[from] || n >= current || int(from) < again // a retry makes the later ones anew
 			}
 		}
 	}

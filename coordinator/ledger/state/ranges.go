@@ -321,7 +321,10 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 			known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 		}
 	}
-	if known.Detail == nil || plan.Replaces(known.Class, f.Spends) {
+	if f.Call {
+		known.Calls++
+	}
+	if known.Detail == nil || f.Call || plan.Replaces(known.Class, f.Spends) {
 		known.Class, known.Detail = f.Class, f.Detail
 	}
 	known.Isolated = known.Isolated && f.Class == plan.ClassExpired // any other failure shows that the worker survived

@@ -150,7 +150,7 @@ func storedFailure(x cut.Span[Failure]) *facts.FailedRange {
 	f := x.Value
 	return &facts.FailedRange{
 		From: int64(x.From), To: int64(x.To),
-		Spent: f.Spent, Reported: convert(f.Reported, plan.Fence.Proto), Class: f.Class, Detail: f.Detail, Isolated: f.Isolated,
+		Spent: f.Spent, Reported: convert(f.Reported, plan.Fence.Proto), Class: f.Class, Detail: f.Detail, Isolated: f.Isolated, Calls: f.Calls,
 	}
 }
 

@@ -192,6 +192,7 @@ type Failure struct {
 	Class    plan.Class
 	Detail   *pb.Failure // the first error that had any detail, unless plan.Replaces applies
 	Isolated bool        // its worker crashed, so its next attempt runs alone
+	Calls    uint32      // attempts in which its only record failed in all calls
 }
 
 // Complete reports whether every position is done.
@@ -339,7 +340,7 @@ func (j *Job) keepsOutputs(stage int) bool {
 	case j.Phase == PhaseDone && stage == j.ResultStage():
 		return true
 	}
-	return j.keepsScans() && (reusable(j.StagePlan(stage)) || stage < j.retryFrom(j.Stages))
+	return j.keepsScans() && (reusable(j.StagePlan(stage)) || stage <= j.retryFrom(j.Stages))
 }
 
 // NeedsUploads reports whether the job's uploads are complete, and a batch may still read them.

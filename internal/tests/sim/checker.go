@@ -51,6 +51,7 @@ type jobModel struct {
 	took       time.Duration
 	before     []stageModel // the stages before a retry of dead letters
 	planBefore *pb.Plan
+	results    []uint64 // of the finished scan, if a stage is over its records
 	restarted  bool
 	crashes    int       // that have counted against it
 	expires    plan.Time // the end of its keep time
@@ -198,6 +199,7 @@ func (b *checker) checkFact(f state.Fact) {
 		j.overlong = j.inputCount() > b.w.params.ledger.MaxOutputs
 		if j.before != nil {
 			j.stages, j.plan = j.before, j.planBefore
+			j.results = j.def.resultsIn(j.stages[0].between(0, j.stages[0].width))
 		}
 		b.checkEnd(id)
 	case *facts.JobForgotten:
@@ -229,6 +231,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	if scans(j.plan, r.Stage) && (!j.mayCut(r.Stage, r.From) || !j.mayCut(r.Stage, r.To)) {
 		b.fail("%v is done, but its files can't be cut there", r)
 	}
+	b.checkRepeated(j, f)
 	t, pieces := &j.stages[r.Stage-1], b.piecesOf(f.Output)
 	if f.Kind == plan.KindMerge {
 		if want := t.between(r.From, r.To); !slices.Equal(pieces, want) {
@@ -261,6 +264,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 		b.checkCounters(j, r.Job)
 	}
 	if t.complete() {
+		j.numberResults(r.Stage)
 		b.checkStageEnd(j, r)
 	}
 }
@@ -268,6 +272,9 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 // checkSetAside checks that set-aside records are flawed, or have used all their attempts.
 func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
 	from, to := b.records(j, r.Stage, r.From, r.To)
+	if to-from == 1 && j.def.calls.failed[from] && len(pieces) == 0 {
+		return
+	}
 	tried := spent(slices.DeleteFunc(slices.Clone(b.validRuns(r.Job)), func(x *run) bool {
 		return x.Stage != r.Stage || x.From >= r.To || x.To <= r.From
 	}), plan.KindProcess, b.w.params)
@@ -335,7 +342,7 @@ func (j *jobModel) mayCut(stage int, at plan.Position) bool {
 	start, _ := boundsOf(j.plan, stage)
 	at += start
 	f, offset := j.fileAt(at)
-	if offset == 0 || j.halves[at] {
+	if offset == 0 || j.halves[at] || j.plan.Stages[stage-1].Calls.GetMayStop() {
 		return true
 	}
 	cut := j.plan.Stages[stage-1].Cut
@@ -345,6 +352,10 @@ func (j *jobModel) mayCut(stage int, at plan.Position) bool {
 
 // hasRightInput reports whether a piece was computed from the right input for its range.
 func (b *checker) hasRightInput(j *jobModel, r plan.Range, p piece) bool {
+	if overRecords(j.plan, r.Stage) {
+		from, to := b.records(j, r.Stage, r.From, r.To)
+		return p.Read == dice(j.results[from:to]...) && int(p.From) == from && int(p.To) == to
+	}
 	read := j.inputHash(r.Stage)
 	if !scans(j.plan, r.Stage) {
 		return p.Read == read && plan.Position(p.From) == r.From && plan.Position(p.To) == r.To
@@ -464,9 +475,9 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return true
 	case s.Limits.GetDeadline() != nil && job.Ended >= job.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
 		return true
-	case uint64(bad) > job.MaxBad().Of(float64(d.records)):
+	case uint64(bad+len(d.calls.failed)) > job.MaxBad().Of(float64(d.records)), b.mayFailByCalls(j, job):
 		return true
-	case badHere >= records, // no batch of the stage can succeed
+	case badHere+len(d.calls.failed) >= records, // no batch of the stage can succeed
 		job.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
 		return true
 	}
@@ -474,7 +485,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
 		return true // planning timed out
 	}
-	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); scans(j.plan, stage) && len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.Alike {
+	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); hasRecords(j.plan, stage) && len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.Alike {
 		return true // many attempts failed, and none succeeded
 	}
 	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(job.ID) || s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())

@@ -19,9 +19,19 @@ func (a *attempt) start() plan.Position {
 	return startOf(a.plan, a.Splits[0].Fragment) + plan.Position(a.Splits[0].From)
 }
 
-// records returns the records that begin in an attempt's splits.
+// records returns the records that begin in an attempt's range, before its stop.
 func (a *attempt) records(w *world) (from, to int) {
-	return w.recordsOf(a.start(), a.start()+a.Range.To-a.Range.From)
+	end := a.Range.To
+	if a.stop != nil {
+		end = plan.Position(a.stop.At)
+	}
+	switch {
+	case !overRecords(a.plan, a.Range.Stage):
+		return w.recordsOf(a.start(), a.start()+end-a.Range.From)
+	case len(a.Inputs) == 0 || a.Inputs[0].Records == 0:
+		return 0, 0
+	}
+	return int(a.Range.From), int(end)
 }
 
 // duration draws how long an attempt takes.
@@ -32,6 +42,9 @@ func (k *worker) duration(a *attempt) time.Duration {
 		n += to - from
 	}
 	lasts := time.Duration(float64(a.def.perRecord) * float64(n) / k.speed * (0.5 + k.w.Float64()))
+	if a.calls() != nil {
+		lasts = k.makeCalls(a)
+	}
 	a.lasts, a.reads = lasts, int64(a.Range.To-a.Range.From)
 	if f := a.flaw(k.w); f != nil && f.kind == hangs {
 		from, to := a.records(k.w)
@@ -74,7 +87,7 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 		return k.setAside(a)
 	case a.Timeout != nil && k.w.now-a.began >= a.Timeout.AsDuration():
 		return failure(plan.ClassKilledTime, "it takes too long")
-	case k.w.down && d.remote && a.Kind == plan.KindProcess:
+	case k.w.down && d.remote && a.Kind == plan.KindProcess && !a.calls().GetMayStop():
 		return failure(plan.ClassRetryable, "the service is down")
 	case k.broken || k.w.chance(d.flaky):
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
@@ -86,6 +99,8 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 		return &pb.Outcome{Class: plan.ClassDone, Plan: p}
 	case a.Kind == plan.KindMerge:
 		return k.merge(a)
+	case overRecords(a.plan, a.Range.Stage):
+		return k.callOnRecords(a)
 	case !scans(a.plan, a.Range.Stage):
 		return k.collect(a)
 	}
@@ -108,7 +123,7 @@ func (k *worker) halve(a *attempt) *pb.Outcome {
 		cuts = []int{f.record, f.record + 1}
 	}
 	for _, record := range cuts {
-		if at := int64(record)*k.w.params.recordWidth + int64(a.Range.From-a.start()); at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
+		if at := a.positionOf(k.w, record); at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
 			o.Cuts = append(o.Cuts, at)
 		}
 	}
@@ -291,5 +306,5 @@ func (k *worker) lacksLastFile(d *jobDef) bool { return d.hidden > 0 && d.hidden
 
 // lacksInput reports whether a lease reads a file that the worker can't see.
 func (k *worker) lacksInput(a *attempt) bool {
-	return k.lacksLastFile(a.def) && int(a.Splits[len(a.Splits)-1].Fragment) == len(a.def.plan.Fragments)-1
+	return k.lacksLastFile(a.def) && len(a.Splits) > 0 && int(a.Splits[len(a.Splits)-1].Fragment) == len(a.def.plan.Fragments)-1
 }

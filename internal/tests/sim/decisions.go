@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -179,7 +180,14 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	for _, t := range g.Lease.Tables {
 		inputs += len(t.Outputs)
 	}
-	switch limit := int64(j.Settings.Limits.GetConcurrency()); {
+	calls, limit := j.StagePlan(r.Stage).GetCalls(), int64(j.Settings.Limits.GetConcurrency())
+	b.checkGuest(l.hosts, g, calls)
+	if calls.GetShared() && limit == 0 && g.Lease.Kind != plan.KindMerge {
+		limit = api.DefaultSharedCalls
+	}
+	switch {
+	case r.Stage > 0 && g.Lease.Timeout != nil && j.Settings.Limits.GetBatchTimeout() == nil:
+		b.fail("%v has a time limit, but its job has none", r)
 	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay.AsDuration()):
 		b.fail("%v is leased while its job is uploading, paused or delayed", r)
 	case limit > 0 && v.Stats.Running > limit:
@@ -205,7 +213,7 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 		switch {
 		case b.ran[m.Fence]:
 			b.fail("lease %v is granted twice", m.Fence)
-		case k.machine.Attached() && k.machine.Unspent() == 0:
+		case !g.Guest && k.machine.Attached() && k.machine.Unspent() == 0:
 			b.fail("%s gets a lease without credit", k.name)
 		case len(m.def.settings.Labels) > 0 && len(k.labels) == 0:
 			b.fail("%s gets a lease of a job whose label it lacks", k.name)
@@ -213,7 +221,9 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 		b.ran[m.Fence] = true
 	}
 	for _, a := range r.Acks {
-		if o := b.reports[a.Fence]; o != nil && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.durable.Job(plan.JobID(o.Range.Job)).Basis {
+		o := b.reports[a.Fence]
+		hasResults := o != nil && (o.Stop == nil || o.Stop.At > o.Range.From)
+		if hasResults && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.durable.Job(plan.JobID(o.Range.Job)).Basis {
 			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)
@@ -235,18 +245,24 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		retried := r.fence.Basis < b.grants[a.Fence].basis                                                      // the retry may not be in the log yet
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
-	needless := func(r *run) bool { return again(r) && !b.preempted[r.fence] }
-	if b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() && slices.ContainsFunc(b.validRuns(job), needless) {
+	lastCall := a.LastCall && !a.calls().GetFinal()
+	needless := func(r *run) bool { return again(r) && !b.preempted[r.fence] && !lastCall }
+	once := b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() || a.calls() != nil && b.callsOnce(a.def)
+	if once && a.Kind != plan.KindSetAside && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)
 	}
 	rerun := func(r *run) bool { // by the same leader, in the same run of the job
 		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= logged.Basis && r.class != plan.ClassInputGone
 	}
-	if a.def.runsOnce() && n == 1 && logged != nil && logged.MaxBad().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
+	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
+	if a.def.runsOnce() && usersCode && logged != nil && logged.MaxBad().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
 		b.fail("%v runs twice in a job without retries", a.Range)
 	}
 	f := a.flaw(b.w)
 	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: plan.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
+	if a.stop != nil { // later records get no call
+		a.run.To = plan.Position(max(a.stop.At, a.stop.FailedTo))
+	}
 	b.runs[job] = append(b.runs[job], a.run)
 }
 
@@ -255,10 +271,11 @@ func (d *jobDef) steady() bool {
 	return d.flaky == 0 && d.misfit == 0 && d.memory == 0 && len(d.flaws) == 0 && !d.fixed && d.bad == 0 && d.hidden == 0 && d.needs == ""
 }
 
-// runsOnce reports whether the job's first stage is a program without retries.
-func (d *jobDef) runsOnce() bool {
-	first := d.plan.Stages[0]
-	return d.settings.MaxAttempts == 1 && len(first.Requires) > 0 && !first.Cut.GetSerial()
+// runsOnce reports whether the job has a program or a function, and no retries.
+func (d *jobDef) runsOnce() bool { return d.settings.MaxAttempts == 1 && d.runsUsersCode() }
+
+func (d *jobDef) runsUsersCode() bool {
+	return slices.ContainsFunc(d.plan.Stages, func(s *pb.StagePlan) bool { return len(s.Requires) > 0 })
 }
 
 // checkMissingInput reports a fault if a valid attempt finds its input deleted.

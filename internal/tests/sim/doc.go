@@ -10,6 +10,8 @@
 //     outputs in order;
 //   - everything promised, acknowledged or committed is in the log and is not repeated; if only
 //     leaders die, only merges and preempted batches run twice;
+//   - without faults, no record is called twice or counted as repeated, however slow it is, except
+//     for the last call of a failed record; a guest is granted only beside a host;
 //   - a frozen leader or wrong gossip alone loses no attempt, and a silent worker's leases expire;
 //   - a job that crashes workers fails, and costs the other jobs no attempt;
 //   - a live worker keeps its name, and each request gets an answer;
@@ -23,8 +25,8 @@
 // Faults stop after a while. Then every job must end, every result must be read, and every worker
 // must be attached, without leases and with full credit.
 //
-// The checker has its own test: it must find each bug in testdata/bugs.txt. Two other tests measure
-// fair sharing, and the ledger's size with ten thousand workers and millions of batches.
+// The checker has its own test: it must find each bug in testdata/bugs.txt. Other tests measure the
+// balance of calls, fair sharing, and the ledger's size with ten thousand workers and millions of batches.
 //
 //	go test ./internal/tests/sim                                          a few seeds
 //	go test ./internal/tests/sim -run TestSeeds -seeds=100000 -timeout=0  more

@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"cmp"
 	"encoding/binary"
 	"fmt"
 	"slices"
@@ -24,6 +23,8 @@ type jobDef struct {
 	settings *facts.Settings
 	planOnly bool
 	plan     *pb.Plan // without its name
+
+	calls callsDef
 
 	records   int
 	grows     bool   // a file's length differs each time that it is planned
@@ -115,17 +116,13 @@ func (w *world) drawJob(n int) *jobDef {
 	}
 	d.settings = w.drawSettings()
 	d.plan = &pb.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
-	c := d.plan.Stages[0].Cut
-	if w.params.isolatesHangs && w.chance(0.15) {
-		w.makeHang(d)
-	} else if w.chance(0.4) {
+	if w.chance(0.35) {
+		w.addCalls(d)
+	} else if w.chance(0.5) {
 		w.makeGraph(d)
 	}
-	isolated := w.params.isolatesHangs && d.plan.Stages[0].Scan == nil && c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen() && len(d.flaws) < d.records
-	if !isolated && d.hangs() {
+	if d.hangs() {
 		d.settings.Limits.BatchTimeout = plan.Limit(w.between(time.Second, 20*time.Second))
-	} else if isolated {
-		d.settings.Limits.Concurrency = 0
 	}
 	if w.params.recordWidth == 1 && w.chance(0.1) {
 		w.makeSerial(d)
@@ -137,9 +134,6 @@ func (w *world) drawJob(n int) *jobDef {
 		d.remote, d.settings.MaxAttempts = true, uint32(w.pick(1, 2))
 	}
 	w.makeLarge(d)
-	if s := d.settings; d.hangs() && d.runsOnce() && s.MaxBad.GetRecords() == 0 && s.MaxBad.GetShare() == 0 {
-		s.Limits.BatchTimeout = cmp.Or(s.Limits.BatchTimeout, plan.Limit(20*time.Second)) // splitting its first batch would start the program twice
-	}
 	d.addMisfit()
 	w.addNeeds(d)
 	d.count()
@@ -156,23 +150,11 @@ func (d *jobDef) kills() bool {
 	return slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.kind == kills })
 }
 
-// makeHang gives a job one record that hangs, in input that may be cut anywhere. Half of these jobs
-// are so small that the first batch may be the only one.
-func (w *world) makeHang(d *jobDef) {
-	d.records = max(d.records, 2)
-	if w.chance(0.5) {
-		d.records = w.pick(2, 4)
-	}
-	d.flaws, d.plan.Fragments = []flaw{{w.IntN(d.records), hangs}}, w.drawFragments(d.records)
-	c := d.plan.Stages[0].Cut
-	c.Rule, c.WholeFiles, c.Seen = pb.CutRule_CUT_RULE_LATE, false, false
-}
-
 // addMisfit makes half of the jobs without a program pure SQL, and gives most of those a record
 // that needs a wider type.
 func (d *jobDef) addMisfit() {
 	roll := dice(uint64(d.number), uint64(d.records), uint64(d.perRecord))
-	d.settings.Restartable = roll%2 == 0 && d.needs == "" && !d.plan.Stages[0].Cut.GetSerial()
+	d.settings.Restartable = roll%2 == 0 && d.needs == "" && !d.runsUsersCode() && !d.plan.Stages[0].Cut.GetSerial()
 	if d.settings.Restartable && roll/2%4 > 0 {
 		d.misfit = 1 + int(roll/8%uint64(d.records))
 	}
@@ -241,6 +223,9 @@ func (w *world) drawSettings() *facts.Settings {
 		Delay: plan.Limit(w.maybeDuration(0.2, 10*time.Second)), KeepFor: plan.Limit(w.maybeDuration(0.2, 10*time.Minute)),
 		MaxAttempts: uint32(w.maybeNumber(0.3, 1, 6)), MaxBad: w.drawAllowance(),
 		Limits: &pb.Limits{Deadline: plan.Limit(w.maybeDuration(0.1, time.Minute)), RetryBudget: uint64(w.maybeNumber(0.1, 1, 20)), Concurrency: uint32(w.maybeNumber(0.2, 1, 4))},
+	}
+	if speculate := w.chance(0.5); w.chance(0.4) {
+		s.Speculate = &speculate
 	}
 	if w.chance(0.5) {
 		s.Weight = 0.1 + 4*w.Float64()

@@ -25,6 +25,7 @@ type leader struct {
 	renewed    map[plan.WorkerID]plan.Time // each worker's last attach, heartbeat or grant
 	arriving   *link                       // the link whose attach the ledger is handling
 	handover   handover
+	hosts      hosts
 	wakes      int // counts timers; only the last one fires
 
 	began         plan.Time
@@ -40,7 +41,7 @@ func (c *coordinator) lead(term plan.Term) {
 	durable := c.replica.State.Facts
 	inherited := newHandover(c.replica.State, c.w.params.ledger, c.clock())
 	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
-	l.renewed, l.handover = map[plan.WorkerID]plan.Time{}, inherited
+	l.renewed, l.handover, l.hosts = map[plan.WorkerID]plan.Time{}, inherited, hosts{}
 	l.began, l.lastInherited, l.paidUntil = l.ledger.Now(), c.replica.State.LastJob, map[plan.JobID]plan.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
@@ -59,6 +60,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	}
 	l.noteRenewals(d.Orders)
 	l.handover.note(e)
+	l.hosts.note(e)
 	l.w.checker.checkDecision(l, &d)
 	for _, o := range d.Orders {
 		switch o := o.(type) {
@@ -187,7 +189,7 @@ func (l *leader) grant(g ledger.Grant) {
 	r := plan.RangeOf(g.Lease.Range)
 	j := l.ledger.State().Job(r.Job)
 	m := work{g.Lease, plan.FenceOf(g.Lease.Fence), r, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.RestartedBy != nil}
-	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), Work: m}}})
+	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), Guest: m.Guest, Work: m}}})
 }
 
 func fence(f plan.Fence) session.Fence {

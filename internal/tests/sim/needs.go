@@ -20,7 +20,7 @@ var rates = map[string]time.Duration{"200/s": 5 * time.Millisecond, "5/s": 200 *
 // addNeeds gives some jobs a rate, and a first stage with a warm process that needs cores or GPUs.
 func (w *world) addNeeds(d *jobDef) {
 	d.settings.Limits.Rate = one(w, []string{"", "", "", "200/s", "5/s", "20/m"})
-	if d.hangs() || !w.chance(0.4) { // a hanging record would keep its GPU
+	if !w.chance(0.4) {
 		return
 	}
 	d.milliGPUs = one(w, []uint32{0, 300, 500, 1000, 1000 * mostGPUs})

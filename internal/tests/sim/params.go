@@ -19,7 +19,6 @@ type params struct {
 	storeLatency  time.Duration // the longest usual delay of the store
 	snapshotBytes int
 
-	isolatesHangs                                      bool          // hanging records never fill all slots
 	faultless                                          bool          // only the jobs' own data does harm
 	losesSupervisors                                   bool          // a record that kills a worker's process kills its supervisor too
 	oneCoordinator                                     bool          // there is one coordinator
@@ -42,14 +41,11 @@ func (w *world) drawParams() params {
 		l.padding, l.large = 60<<10, 0
 	}
 	l.ledger = w.drawConfig(l.recordWidth)
-	if l.isolatesHangs = w.chance(0.3); l.isolatesHangs {
-		l.ledger.LoneBytes, l.ledger.Race, l.ledger.Quotas, l.ledger.DefaultQuota = 1<<62, max(l.ledger.Race, 1), nil, 0
-	}
 	if l.faultless = w.chance(0.15); l.faultless {
 		return l
 	}
 	if l.steady = w.chance(0.28); l.steady {
-		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.Race, l.isolatesHangs = time.Minute, time.Minute, 100*time.Millisecond, 0, false
+		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.Race = time.Minute, time.Minute, 100*time.Millisecond, 0
 		often := w.between(3*time.Second, 20*time.Second)
 		switch w.pick(0, 3) {
 		case 0:
@@ -155,8 +151,8 @@ func (w *world) drawWorker(i int) *worker {
 	k := &worker{process: process{w: w, name: fmt.Sprint("w", i+1)}, index: i, slots: w.pick(1, 4), speed: 0.3 + w.Float64(), drift: 0.01 * (2*w.Float64() - 1)}
 	k.id = plan.WorkerID(k.name)
 	k.gpus = mostGPUs - i%(mostGPUs+1)
-	if i == 0 && w.params.isolatesHangs {
-		k.slots += 16 // more than the number of hanging records
+	if i == 0 && w.chance(0.2) {
+		k.slots += 16
 	}
 	if i == 0 || w.chance(0.5) {
 		k.labels = map[string]string{"zone": "a"}

@@ -15,10 +15,6 @@ import (
 // settleTime is how long a world may take to finish after its faults end, apart from hangTime.
 const settleTime = 20 * time.Minute
 
-// stuckTime stands in for the timeout of a job that has none. The ledger then derives one from the
-// job's pace, and a slow store makes that pace look slow.
-const stuckTime = 3 * time.Minute
-
 // Outcome is the result of one run.
 type Outcome struct {
 	// Hashes identify the run's events. The same seed gives the same hashes.
@@ -58,16 +54,19 @@ func emptyWorld(seed uint64) *world {
 	return w
 }
 
-// hangTime is how long hanging records may block a single slot. Each record runs into the timeout
+// hangTime is how long hanging and slow records may block a single slot. Each record runs into the timeout
 // in every attempt of its batch, once per halving, and twice on its own. A client may retry its job
 // once. The limit is fixed before the run, so endless retries still exceed it.
 func (w *world) hangTime() (total time.Duration) {
 	for _, c := range w.clients {
 		s := c.def.settings
 		timeouts := int(cmp.Or(s.MaxAttempts, 4)) + bits.Len(uint(c.def.records)) + 2
+		for _, slow := range c.def.calls.slow {
+			total += 2 * time.Duration(timeouts) * slow
+		}
 		for _, f := range c.def.flaws {
 			if f.kind == hangs {
-				total += 2 * time.Duration(timeouts) * cmp.Or(s.Limits.GetBatchTimeout().AsDuration(), stuckTime)
+				total += 2 * time.Duration(timeouts) * s.Limits.GetBatchTimeout().AsDuration()
 			}
 		}
 	}

@@ -43,6 +43,19 @@ func (j *jobModel) setTail(n int, tail []*pb.StagePlan) {
 	}
 }
 
+// numberResults follows the end of a stage. If the next one is over its records, it gets its width.
+func (j *jobModel) numberResults(stage int) {
+	if overRecords(j.plan, stage+1) && j.stages[stage].width > 0 {
+		j.results = j.def.resultsIn(j.outputsOf(j.plan.Stages[stage].Reads[0]))
+		j.stages[stage].width = plan.Position(max(len(j.results), 1))
+	}
+}
+
+// hasAside reports whether the stage has set records aside.
+func (t stageModel) hasAside() bool {
+	return slices.ContainsFunc(t.done, func(x doneRange) bool { return x.aside })
+}
+
 // scanned returns the done ranges of all scanning stages.
 func (j *jobModel) scanned() (list []doneRange) {
 	for i, t := range j.stages {
@@ -62,7 +75,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	case len(j.scanned()) == 0: // it is planned again
 		j.stages = nil
 		return
-	case !slices.ContainsFunc(j.scanned(), func(x doneRange) bool { return x.aside }):
+	case !slices.ContainsFunc(j.stages, stageModel.hasAside):
 		return
 	}
 	old, beforeCommit := j.stages, 0
@@ -76,7 +89,10 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		if s.Replans {
 			break
 		}
-		if !scans(j.plan, i+1) || len(s.Reads) > 0 {
+		if overRecords(j.plan, i+1) && !old[0].hasAside() { // its input stays, so its other calls are not repeated
+			b.w.note("retry over records")
+			beforeCommit--
+		} else if !scans(j.plan, i+1) || len(s.Reads) > 0 {
 			continue
 		}
 		t := stageModel{width: old[i].width, done: slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
@@ -125,7 +141,8 @@ func (j *jobModel) inputHash(stage int) uint64 {
 func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	t := &j.stages[r.Stage-1]
 	for i, read := range readsOf(j.plan, r.Stage) {
-		if read.Mode != pb.ReadMode_READ_MODE_FORWARD || j.plan.Stages[r.Stage-1].Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
+		whole := read.Mode == pb.ReadMode_READ_MODE_FORWARD && !overRecords(j.plan, r.Stage)
+		if !whole || j.plan.Stages[r.Stage-1].Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
 			continue
 		}
 		var got []piece
@@ -146,15 +163,18 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	}
 	job := b.durable.Job(r.Job)
 	for n, g := range job.Stages[:r.Stage+1] {
-		forRetry := scans(j.plan, n) && !job.MaxBad().None()
+		forRetry := hasRecords(j.plan, n) && !job.MaxBad().None()
 		if g.Bytes > 0 && !needed[n] && !forRetry {
 			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
 		}
 	}
 }
 
-// records returns the records that begin in a range of a scanning stage.
+// records returns the records that begin in a range of a stage.
 func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, int) {
+	if overRecords(j.plan, stage) {
+		return int(from), min(int(to), len(j.results))
+	}
 	start, _ := boundsOf(j.plan, stage)
 	return b.w.recordsOf(start+from, start+to)
 }
@@ -164,7 +184,7 @@ func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, 
 func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 	job, bad, read := b.durable.Job(id), 0, 0
 	for i, t := range j.stages {
-		if !scans(j.plan, i+1) {
+		if !hasRecords(j.plan, i+1) {
 			continue
 		}
 		if j.plan.Stages[i].PrefixLimit != nil { // the counters include discarded batches
@@ -177,7 +197,9 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 				skipped += to - from
 				continue
 			}
-			out, skipped = out+j.def.passed[to]-j.def.passed[from], skipped+j.def.skipped[to]-j.def.skipped[from]
+			if out += j.def.passed[to] - j.def.passed[from]; scans(j.plan, i+1) {
+				skipped += j.def.skipped[to] - j.def.skipped[from]
+			}
 		}
 		if sum := job.Stages[i+1].Sum; sum.GetRecordsIn() != int64(in) || sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
 			b.fail("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)

@@ -46,7 +46,8 @@ type worker struct {
 type attempt struct {
 	work
 	killed  bool
-	revoked bool // it is about to be killed
+	revoked bool     // it is about to be killed
+	stop    *pb.Stop // set if its calls end early
 	run     *run
 	began   moment
 	lasts   time.Duration // how long it reads
@@ -184,12 +185,12 @@ func (l *link) receive(m session.Message) {
 	if m.Attach != nil {
 		l.leader.arriving = l
 		hello := ledger.WorkerAttached{Hello: workers.Hello{
-			Worker: k.id, Session: n, Incarnation: k.incarnation, Slots: k.slots, GPUs: k.gpus, Labels: k.labels, Processors: k.processors,
+			Worker: k.id, Session: n, Incarnation: k.incarnation, Slots: k.slots, GPUs: k.gpus, Labels: k.labels, Processors: append(slices.Clip(k.processors), function),
 			Supervisor: k.supervisor, Crash: workers.Crash{Count: k.crashes},
 		}}
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
-			hello.Leases = append(hello.Leases, &pb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Started: h.Started})
+			hello.Leases = append(hello.Leases, &pb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: h.Started})
 		}
 		c.step(hello)
 	}
@@ -219,10 +220,11 @@ func outcomeOf(o session.Outcome) *pb.Outcome {
 func (k *worker) launch(a *attempt) {
 	k.attempts = append(k.attempts, a)
 	k.w.note("run", uint64(k.index), a.Fence.Lease)
+	lasts := k.duration(a)
 	k.w.checker.checkStart(k, a)
 	a.began = k.w.now
 	k.askPermits(a)
-	k.later(k.duration(a), func() {
+	k.later(lasts, func() {
 		switch {
 		case a.killed:
 		case k.dies(a) && a.revoked: // Kill ends it first
@@ -232,6 +234,9 @@ func (k *worker) launch(a *attempt) {
 			k.crash()
 		default:
 			o := k.compute(a)
+			if plan.Succeeded(o.Class) {
+				o.Stop = a.stop
+			}
 			o.Elapsed = durationpb.New(k.w.now - a.began)
 			a.def.slotTime += (k.w.now - a.began) * time.Duration(a.Slots)
 			k.finish(a, o)

@@ -1,0 +1,140 @@
+package sim
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// This file draws and runs stages of calls. A job has at most one: its scan, or a stage over the
+// records of its scan.
+
+// function is a function that all workers have.
+const function = "function:f"
+
+// callsDef defines the calls of a job. Records are numbered within their stage.
+type callsDef struct {
+	slow     map[int]time.Duration // the records that don't take jobDef.perRecord
+	bad      map[int]bool          // the records whose calls fail until the job is fixed
+	perBatch time.Duration         // the time that a batch takes after its calls
+	failed   map[int]bool          // the records that have failed so far, for any reason
+}
+
+// addCalls gives a chain of stages a stage of calls.
+func (w *world) addCalls(d *jobDef) {
+	d.calls = callsDef{slow: map[int]time.Duration{}, bad: map[int]bool{}, failed: map[int]bool{}, perBatch: w.maybeDuration(0.1, 300*time.Millisecond)}
+	d.perRecord = one(w, []time.Duration{time.Microsecond, time.Millisecond, d.perRecord})
+	if w.chance(0.6) { // only its calls can fail
+		d.flaws, d.flaky, d.memory, d.bad, d.hidden = nil, 0, 0, 0, 0
+	}
+	s, width, records := d.plan.Stages[0], w.params.recordWidth, d.records
+	if w.chance(0.5) {
+		s, width, records = w.addOverRecords(d), 1, max(records*d.passing/100, 1)
+	}
+	if w.chance(0.8) {
+		s.Cut = &pb.Cut{}
+	}
+	s.Requires = append(s.Requires, function)
+	s.Calls = &pb.Calls{
+		MayStop: w.chance(0.85) && s.Cut.Rule != pb.CutRule_CUT_RULE_ONE, Positions: width * one(w, []int64{1, 1, 3}),
+		Retries: cmp.Or(d.settings.MaxAttempts, 4) - 1, Final: w.chance(0.3), Shared: w.chance(0.4), Timed: !d.hangs(),
+	}
+	if s.Calls.Shared {
+		d.settings.Limits.Concurrency = one(w, []uint32{0, 1, 5, 70})
+	}
+	for range w.maybeNumber(0.6, 1, 6) {
+		d.calls.bad[w.IntN(records)] = true
+	}
+	if !d.hangs() { // or the timeout would stop slow records too
+		for range w.maybeNumber(0.6, 1, 4) {
+			d.calls.slow[w.IntN(records)] = w.between(0, one(w, []time.Duration{time.Second, 5 * time.Second, 10 * time.Second, 2 * time.Minute}))
+		}
+	}
+}
+
+// addOverRecords inserts a stage over the records of the scan, and returns it.
+func (w *world) addOverRecords(d *jobDef) *pb.StagePlan {
+	scan := d.plan.Stages[0]
+	s := &pb.StagePlan{
+		Name: "calls", Input: pb.StageInput_STAGE_INPUT_RECORDS, Output: scan.Output, Combine: combiner(w.chance(0.3)),
+		Cut:   &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: int64(w.pick(1, 30))},
+		Reads: []*pb.Read{{Stages: []uint32{1}, Mode: pb.ReadMode_READ_MODE_FORWARD}},
+	}
+	if w.chance(0.3) {
+		limit := int64(w.pick(0, d.records/2))
+		s.PrefixLimit = &limit
+	}
+	scan.Output, d.plan.Stages = pb.OutputKind_OUTPUT_KIND_ARROW, slices.Insert(d.plan.Stages, 1, s)
+	return s
+}
+
+// overRecords reports whether a stage's positions are the records of the scan. Stage 0 is planning.
+func overRecords(p *pb.Plan, stage int) bool {
+	return stage > 0 && stage <= len(p.Stages) && p.Stages[stage-1].Input == pb.StageInput_STAGE_INPUT_RECORDS
+}
+
+// hasRecords reports whether a stage's positions locate records.
+func hasRecords(p *pb.Plan, stage int) bool { return scans(p, stage) || overRecords(p, stage) }
+
+// calls describes an attempt's calls; nil if it makes none.
+func (a *attempt) calls() *pb.Calls {
+	if a.Kind != plan.KindProcess {
+		return nil
+	}
+	return a.plan.Stages[a.Range.Stage-1].Calls
+}
+
+// positionOf returns the position at which a record begins in an attempt's stage.
+func (a *attempt) positionOf(w *world, record int) int64 {
+	if overRecords(a.plan, a.Range.Stage) {
+		return int64(record)
+	}
+	return int64(record)*w.params.recordWidth + int64(a.Range.From-a.start())
+}
+
+// makeCalls sets where an attempt stops, if it does, and returns how long it takes.
+func (k *worker) makeCalls(a *attempt) (took time.Duration) {
+	d, mayStop := a.def, a.calls().MayStop
+	from, to := a.records(k.w)
+	for r := from; r < to && a.stop == nil; r++ {
+		if a.CallFor != nil && took > a.CallFor.AsDuration() {
+			k.w.note("hand back")
+			a.stop = &pb.Stop{At: a.positionOf(k.w, r)}
+			break
+		}
+		took += time.Duration(float64(cmp.Or(d.calls.slow[r], d.perRecord)) / k.speed)
+		bad, outage := d.calls.bad[r] && !d.fixed, k.w.down && d.remote
+		if mayStop && (bad || outage) {
+			k.w.note("failed call")
+			d.calls.failed[r] = true
+			a.stop = &pb.Stop{At: a.positionOf(k.w, r), FailedTo: min(a.positionOf(k.w, r+1), int64(a.Range.To)), Failure: &pb.Failure{Message: "the call fails"}}
+		}
+	}
+	return took + d.calls.perBatch
+}
+
+// callOnRecords runs a batch of a stage over records.
+func (k *worker) callOnRecords(a *attempt) *pb.Outcome {
+	list, exists := k.read(a, a.Inputs)
+	if !exists {
+		return failure(plan.ClassFatal, "gone")
+	}
+	from, to := a.records(k.w)
+	own := a.def.resultsIn(list)[from-int(a.InputsFrom) : to-int(a.InputsFrom)]
+	o := &pb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{RecordsIn: int64(to - from), RecordsOut: int64(a.def.passed[to] - a.def.passed[from])}}
+	k.output(a, o, []piece{{Read: dice(own...), From: uint32(from), To: uint32(to), Attempt: a.attemptID()}})
+	return o
+}
+
+// resultsIn returns a hash of each record in some outputs of the scan.
+func (d *jobDef) resultsIn(list []piece) (results []uint64) {
+	for _, p := range list {
+		for n := d.passed[p.From]; n < d.passed[p.To]; n++ {
+			results = append(results, dice(p.Attempt, uint64(n)))
+		}
+	}
+	return results
+}

@@ -1,0 +1,91 @@
+package sim
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// This file has the checker's rules for stages of calls.
+
+// callsOnce reports whether neither the world nor the job gives a reason to repeat a successful call.
+func (b *checker) callsOnce(d *jobDef) bool {
+	p := &b.w.params
+	calm := p.steady && !p.onlyOutages || p.faultless && b.w.lost == 0
+	return calm && d.steady() && !d.settings.GetSpeculate()
+}
+
+// checkRepeated checks that records count as repeated only if there was a reason to repeat them.
+func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
+	n, r := f.Counters.GetRecordsRepeated(), plan.RangeOf(f.Range)
+	if n == 0 {
+		return
+	}
+	from, _ := b.records(j, r.Stage, r.From, r.To)
+	retried := n == 1 && j.def.calls.failed[from]
+	once := b.callsOnce(j.def) && len(b.preempted) == 0 && !retried
+	if once || n > f.Counters.RecordsIn {
+		b.fail("%v wrongly counts %d repeated records", r, n)
+	}
+}
+
+// mayFailByCalls reports whether a job's failed calls are a reason to fail.
+func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
+	stage, failed := int(job.Fault.Range.GetStage()), len(j.def.calls.failed)
+	if failed == 0 || !hasRecords(j.plan, stage) {
+		return false
+	}
+	t := &j.stages[stage-1]
+	succeeded := func(x doneRange) bool {
+		from, to := b.records(j, stage, x.from, x.to)
+		return !x.aside && from < to
+	}
+	overShare := overRecords(j.plan, stage) && uint64(failed) > job.MaxBad().Of(float64(t.width))
+	return overShare || !slices.ContainsFunc(t.done, succeeded)
+}
+
+// place is a job's stage on a worker.
+type place struct {
+	worker plan.WorkerID
+	job    uint64
+	stage  uint32
+}
+
+// hosts has the leases with a slot that a leader knows of, until it gets their outcomes.
+type hosts map[plan.Fence]place
+
+// note follows the events in which workers report leases.
+func (h hosts) note(e ledger.Event) {
+	switch e := e.(type) {
+	case ledger.WorkerAttached:
+		for _, x := range e.Leases {
+			if !x.Guest {
+				h[plan.FenceOf(x.Fence)] = place{e.Worker, x.Range.Job, x.Range.Stage}
+			}
+		}
+	case ledger.OutcomesReported:
+		for _, o := range e.Outcomes {
+			delete(h, plan.FenceOf(o.Fence))
+		}
+	}
+}
+
+// checkGuest checks that a guest is granted only beside a host of its stage.
+func (b *checker) checkGuest(h hosts, g ledger.Grant, calls *pb.Calls) {
+	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
+	if !g.Lease.Guest {
+		h[plan.FenceOf(g.Lease.Fence)] = at
+		return
+	}
+	b.w.note("guest")
+	for _, host := range h {
+		if host == at && calls.GetShared() {
+			return
+		}
+	}
+	b.fail("%v is a guest on %s, which has no host", g.Lease.Range, g.Worker)
+}

@@ -111,7 +111,7 @@ func verifyStage(stage *pb.StagePlan, spec *pb.JobSpec) error {
 // verifyNeeds checks that a step has the cores, GPUs and labels of its stage of the job.
 func verifyNeeds(step *pb.Step, spec *pb.JobSpec) error {
 	code := usersCodeOf(step)
-	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool { return !asksFor(s, code) })
+	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool { return !asksFor(spec, s, code) })
 	same := func(s *pb.Stage) bool { return proto.Equal(needs.OfSpec(s), step.GetNeeds()) }
 	if len(stages) == 0 && step.GetNeeds() == nil || slices.ContainsFunc(stages, same) {
 		return nil

@@ -59,7 +59,10 @@ const maxCredit = 100_000
 func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) (events []ledger.Event) {
 	if h := r.GetHeartbeat(); h != nil {
 		for i, p := range h.Progress {
-			h.Progress[i] = &pb.Progress{Fence: plan.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes, Status: api.Clip(p.Status, api.MaxProgressBytes)}
+			h.Progress[i] = &pb.Progress{
+				Fence: plan.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
+				Status: api.Clip(p.Status, api.MaxProgressBytes), SlowRecord: api.Clip(p.SlowRecord, api.MaxProgressBytes),
+			}
 		}
 		events = append(events, ledger.Heartbeat{Worker: worker, Session: session, Sequence: h.Sequence, Progress: h.Progress})
 	}

@@ -42,7 +42,7 @@ func (k *worker) askPermits(a *attempt) {
 // inherited job counts as having had a permit when the term began.
 func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 	j, now := l.ledger.State().Job(p.Job), l.ledger.Now()
-	if j == nil || j.Again+j.Replanned > 0 { // its rate has started again
+	if j == nil || j.Reopened > 0 { // its rate has started again
 		return
 	}
 	interval := rates[j.Settings.Limits.Rate]

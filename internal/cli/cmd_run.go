@@ -42,6 +42,7 @@ Choose one way to process the input:
               {1} and {name} select a list or a column; {{}} is a literal {}.
   --python    A Python function that gets each record as a dict (a str for plain
               text). It returns a record or None, or yields several records.
+              It can be async, or a class that is made once per process.
   --function  A Go function that is compiled into this binary.
 
 The result goes to standard output unless you use -o. Records are printed as a

@@ -7,12 +7,14 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/millrace/millrace/api"
 )
 
 // importStatement matches "import a, b" and "from a import". Its groups capture the module names.
 var importStatement = regexp.MustCompile(`(?m)^[ \t]*(?:import[ \t]+([\w. \t,]+)|from[ \t]+([\w.]+)[ \t]+import)`)
 
-// localImports returns the files that a Python file imports from its own folder, directly or indirectly.
+// localImports returns the files that a Python file imports from its own folder or package, directly or indirectly.
 // For an imported package, it returns all files of the package. Installed modules are omitted.
 func localImports(path string) []string {
 	if filepath.Ext(path) != ".py" {
@@ -24,8 +26,13 @@ func localImports(path string) []string {
 		if err != nil {
 			continue // the error appears later, when the file is uploaded
 		}
+		root, own := api.PythonPackage(path, string(text))
 		for _, name := range importsOf(string(text)) {
-			for _, file := range moduleFiles(filepath.Join(folder, name)) {
+			files := moduleFiles(filepath.Join(folder, name))
+			if name == own && len(files) == 0 { // only modules: the folder may also have the job's data and results
+				files = slices.DeleteFunc(moduleFiles(filepath.Join(root, name)), func(file string) bool { return filepath.Ext(file) != ".py" })
+			}
+			for _, file := range files {
 				if file == path || slices.Contains(found, file) {
 					continue
 				}

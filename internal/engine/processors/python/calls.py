@@ -10,8 +10,8 @@
 #   X  the cancellation of a request; only in a shared process
 # The answer to a request is:
 #   R  a piece of the results, any number of times: whole pickles, or part of an Arrow IPC stream
-#   D  the number of finished calls, and the bytes of their results. If the next call has failed,
-#      the failure's kind, message and traceback follow, separated by NUL.
+#   D  the number of finished calls, the bytes of their results, and their nanoseconds. If the
+#      next call has failed, the failure's kind, message and traceback follow, separated by NUL.
 import _signal  # the modules signal and threading take milliseconds to import
 import _thread
 import faulthandler
@@ -20,7 +20,7 @@ import struct
 import time
 
 HEADER = struct.Struct("<cIQ")
-DONE = struct.Struct("<IQ")
+DONE = struct.Struct("<IQQ")
 RUNNER = globals()
 
 
@@ -56,8 +56,8 @@ class Wire:
             if letter == b"D":
                 self.sink.flush()
 
-    def answer(self, request, calls=0, size=0, error=None, kind="raised"):
-        self.send(b"D", request, DONE.pack(calls, size) + (b"" if error is None else describe(error, kind)))
+    def answer(self, request, calls=0, size=0, error=None, kind="raised", nanos=0):
+        self.send(b"D", request, DONE.pack(calls, size, nanos) + (b"" if error is None else describe(error, kind)))
 
 
 class Results:
@@ -156,12 +156,13 @@ class Serial:
             if self.timeout:  # every call of the request starts within the window
                 _signal.signal(_signal.SIGALRM, interrupt)
                 _signal.setitimer(_signal.ITIMER_REAL, self.timeout + self.window)
+            began = time.monotonic_ns()
             outcome = call(arguments, results(self.wire, request))
             if self.timeout:
                 _signal.signal(_signal.SIGALRM, lambda *_: None)
                 _signal.setitimer(_signal.ITIMER_REAL, 0)
             self.cursor[0] = 0
-            self.wire.answer(request, *outcome)
+            self.wire.answer(request, *outcome, nanos=time.monotonic_ns() - began)
             del arguments, outcome
 
     def call_each(self, records, results):

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
@@ -19,8 +20,8 @@ import (
 const (
 	// headerBytes are the letter, the request and the length that begin a frame. calls.py lists the frames.
 	headerBytes = 13
-	// doneBytes are the two counts that begin the frame D.
-	doneBytes = 12
+	// doneBytes are the three numbers that begin the frame D.
+	doneBytes = 20
 	// trustedBytes is the longest frame whose memory is allocated before its content arrives.
 	trustedBytes = 1 << 20
 )
@@ -48,7 +49,8 @@ type answer struct {
 	done      chan struct{}
 	forgotten chan struct{}
 	results   spool
-	calls     int    // that succeeded
+	calls     int // that succeeded
+	took      time.Duration
 	fault     *fault // of the call after them
 }
 
@@ -180,6 +182,7 @@ func (p *process) readFrame() bool {
 		a.results.add(content)
 	default:
 		a.calls, a.results.valid = int(binary.LittleEndian.Uint32(content)), int64(binary.LittleEndian.Uint64(content[4:]))
+		a.took = time.Duration(binary.LittleEndian.Uint64(content[12:]))
 		if parts := strings.SplitN(strings.ToValidUTF8(string(content[doneBytes:]), "?"), "\x00", 3); len(parts) == 3 {
 			a.fault = newFault(faultKind(parts[0]), parts[1], parts[2])
 		}

@@ -15,7 +15,10 @@ import (
 const (
 	// window is how long a request starts calls. Then the process answers, so that results and
 	// progress move on. A crash loses the results of one window at most.
-	window = 10 * time.Millisecond
+	window = 25 * time.Millisecond
+	// requestTime is how long a request should take. It is well within the window, because
+	// unfinished records are sent and unpickled again.
+	requestTime = window / 2
 	// timeoutGrace is how long a call may take to end after its timeout has interrupted it.
 	timeoutGrace = 2 * time.Second
 	// mostAlone is how many calls of a shared function may have their own process at once.
@@ -86,6 +89,7 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 		return f, err
 	}
 	t.held = &a.results
+	t.setPace(end-b.next, a)
 	finished := min(a.calls, end-b.next)
 	if t.options.GetBatches() && a.fault == nil {
 		finished = end - b.next
@@ -96,6 +100,16 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 		return nil, err
 	}
 	return t.explain(a.fault), nil
+}
+
+// setPace sizes later requests by the answer to one.
+func (t *talk) setPace(sent int, a *answer) {
+	switch pace := t.pace.Load(); {
+	case a.calls < sent || a.took > requestTime:
+		t.pace.Store(max(pace/2, 1))
+	case int64(sent) >= pace && a.took < requestTime/2:
+		t.pace.Store(min(2*pace, blockRecords))
+	}
 }
 
 // requestAlone is request in a process that has no other call. A crash of a shared process fails

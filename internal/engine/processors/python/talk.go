@@ -106,9 +106,7 @@ func (t *talk) mayRepeat() bool {
 
 // callEach calls a function of records for at least one of the block's records before end.
 func (t *talk) callEach(b *block, end int) error {
-	from := b.next
 	f, err := t.request(b, end)
-	t.setPace(end-from, b.next-from)
 	if f == nil {
 		return err
 	}
@@ -123,15 +121,6 @@ func (t *talk) callEach(b *block, end int) error {
 		}
 	}
 	return t.settle(b, f)
-}
-
-// setPace sizes later requests. Records that a request doesn't finish are sent again.
-func (t *talk) setPace(sent, finished int) {
-	if finished < sent {
-		t.pace.Store(int64(max(finished, sent/2, 1)))
-	} else if int64(sent) >= t.pace.Load() {
-		t.pace.Store(int64(min(2*sent, blockRecords)))
-	}
 }
 
 // callBatch calls a function of batches with the block's records before end. It halves a failed call.

@@ -89,6 +89,10 @@ type Config struct {
 	LoneWorker bool
 	// Cores is as in ledger.Config.
 	Cores int
+	// RetainBytes is the size up to which a read-once result stays in Store, so that Save can keep it.
+	RetainBytes int64
+	// Continues is the state to start with, or nil. It can't be used with Lasting.
+	Continues *Continued
 
 	// MaxUpload bounds the files that a client uploads with a job, in bytes: 100 GiB.
 	MaxUpload int64

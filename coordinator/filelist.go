@@ -17,13 +17,21 @@ import (
 const namesWithin = 5 * time.Second
 
 // namedView returns a function that yields the current view of a job. That function names the input
-// of a failed batch, so it must run outside the owner.
+// of a failed or slow batch, so it must run outside the owner.
 func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 	view, err := l.view(id)
 	if err != nil {
 		return nil, err
 	}
 	sj := l.ledger.State().Job(id)
+	if slow := view.GetStats().GetSlow(); len(slow) > 0 && sj.Plan.GetFileList() != nil {
+		v, _ := l.ledger.Job(id, l.now)
+		list := wire.FileList(sj.Plan)
+		return func() *pb.Job {
+			l.c.nameRunning(l.ctx, slow, list, v.Slow)
+			return view
+		}, nil
+	}
 	fault, ends := sj.Fault, wire.ListedInput(sj.Fault)
 	if view.GetFailure() == nil || len(ends) == 0 || fault.Detail != nil { // a worker's detail names the input
 		return func() *pb.Job { return view }, nil
@@ -57,6 +65,13 @@ func (c *Coordinator) nameFiles(ctx context.Context, explained *pb.ExplainJobRes
 		}
 		explained.Plan.Fragments = append(explained.Plan.Fragments, f)
 	}
+	c.nameRunning(ctx, explained.Running, list, running)
+}
+
+// nameRunning adds the names of the files that running batches start in.
+func (c *Coordinator) nameRunning(ctx context.Context, batches []*pb.RunningBatch, list *pb.FileList, running []why.Lease) {
+	ctx, cancel := context.WithTimeout(ctx, namesWithin)
+	defer cancel()
 	for i, lease := range running {
 		if len(lease.Ends) == 0 {
 			continue
@@ -65,7 +80,7 @@ func (c *Coordinator) nameFiles(ctx context.Context, explained *pb.ExplainJobRes
 			if err != nil {
 				return
 			}
-			explained.Running[i].Place.File = f.GetName()
+			batches[i].Place.File = f.GetName()
 			break
 		}
 	}

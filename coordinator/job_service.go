@@ -69,7 +69,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	fits, release := s.c.claimSpace(proto.Size(r))
 	defer release()
 	e := wire.Submission(r, owned.user, owned.groups...)
-	e.Settings.Replaces = uint64(old)
+	e.Settings.Replaces, e.Settings.RetainBytes = uint64(old), s.c.config.RetainBytes
 	large := wire.Shorten(&e, r)
 	response, err := l.submit(ctx, e, fits)
 	if err != nil || large == nil || !response.GetJob().GetUploading() {

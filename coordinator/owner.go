@@ -26,6 +26,8 @@ type owner struct {
 	log    *log.Log // nil without Config.Lasting
 	timer  *time.Timer
 
+	unlogged consensus.Name // stands in for the log's name without Config.Lasting
+
 	leader  *leader          // nil while this coordinator does not lead
 	replica dispatch.Replica // follows the log while another coordinator leads
 	standby standby
@@ -47,6 +49,10 @@ func (o *owner) begin() (news <-chan struct{}, err error) {
 	if !o.c.config.Lasting {
 		one := consensus.Leading{Term: 1}
 		rand.Read(one.Log[:])
+		if c := o.c.config.Continues; c != nil {
+			o.replica.State, one.Log, one.Term = c.state, c.log, consensus.Term(c.state.Term()+1)
+		}
+		o.unlogged = one.Log
 		o.lead(one)
 		return nil, nil
 	}

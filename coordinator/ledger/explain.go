@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -42,9 +43,15 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	if sj.Phase.Over() {
 		v.Expires = l.expires(sj)
 	}
+	var layout *cut.Layout
+	if j := l.jobs[sj.ID]; j != nil && j.work.stage == 1 {
+		layout = j.work.layout
+	}
+	v.Stats.Items = v.CountItems(layout)
 	if j := l.jobs[sj.ID]; j != nil {
 		v.Stats.Running, v.Stats.Wasted = int64(j.leases), j.wasted
 		v.Stats.Time.Add(j.time)
+		l.addRunning(&v, j.work, at)
 		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
 		k := j.work
 		if len(k.excluded) > 0 {

@@ -32,6 +32,7 @@ type job struct {
 	timeLogged    plan.Time     // when time was last logged
 	idle          time.Duration // the ledger's idle time at that moment
 	sent          plan.Position // a read-once result is sent up to here
+	retained      plan.Position // and its outputs are retained in piles up to here
 
 	weight       int64     // in thousandths
 	pendingCost  int64     // the estimated cost of its active leases, in nanoseconds
@@ -108,6 +109,7 @@ type lease struct {
 	alone      bool          // its batch is isolated, and the worker has had no other lease since its start
 	duplicate  bool          // other tasks also process its range
 	read       *pb.Progress  // the last reported progress, or nil
+	slowRecord string        // from the last report
 	progressAt plan.Time     // when read last changed
 	recallAt   plan.Time     // when it may next be recalled
 	readopted  bool          // it had ended in this term, so its failure is counted already
@@ -294,7 +296,7 @@ func (l *Ledger) endJob(j *job, phase state.Phase, why *facts.Fault) {
 // resumable reports whether a job could be continued if it failed now.
 func (j *job) resumable() bool {
 	switch s := j.Settings; {
-	case s.Once: // its reader has consumed a part of the result
+	case j.Consumed():
 		return false
 	case s.Stream || j.work.isSerial(): // a new job continues from its checkpoint instead
 		return false

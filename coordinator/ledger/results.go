@@ -147,9 +147,28 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 	if e.To <= j.Read || e.To > j.Result().Front { // the report is repeated, or reaches beyond the finished part
 		return
 	}
+	if !j.Consumed() && j.Result().Bytes < j.Settings.RetainBytes {
+		l.retain(l.jobs[j.ID], e.To)
+		return
+	}
 	l.dropOutputs(j.Result().Done.List, 0, e.To)
 	l.record(&facts.ResultRead{Range: plan.Range{Job: j.ID, Stage: j.ResultStage(), From: j.Read, To: e.To}.Proto()})
 	if live := l.jobs[j.ID]; live != nil {
 		l.requeue(live)
 	}
+}
+
+// retain keeps the outputs that a live job's client has read. It packs the small ones, which would
+// otherwise fill the memory.
+func (l *Ledger) retain(j *job, to plan.Position) {
+	if j == nil || j.work.stage != j.ResultStage() || to <= j.retained {
+		return
+	}
+	k := j.work
+	l.record(&facts.ResultRead{Range: plan.Range{Job: j.ID, Stage: k.stage, From: j.retained, To: to}.Proto(), Retained: true})
+	done := &k.durable.Done
+	for i := done.After(j.retained - 1); i < len(done.List) && done.List[i].To <= to; i++ {
+		l.packOne(k, k.stage, &done.List[i], state.FullPile)
+	}
+	j.retained = to
 }

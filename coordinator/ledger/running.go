@@ -11,7 +11,11 @@ import (
 
 // Leases returns at most limit active leases of a job, the oldest first.
 func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
-	leases := l.leasesOf(l.jobs[id])
+	return l.viewLeases(l.leasesOf(l.jobs[id]), limit, at)
+}
+
+// viewLeases sorts leases by age, and returns views of the oldest ones.
+func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Lease {
 	slices.SortFunc(leases, func(a, b *lease) int {
 		return cmp.Or(cmp.Compare(a.granted, b.granted), cmp.Compare(a.fence.Lease, b.fence.Lease))
 	})
@@ -20,7 +24,7 @@ func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
 		x := leases[i]
 		t := x.task
 		list[i] = why.Lease{
-			Fence: x.fence, Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries,
+			Fence: x.fence, Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries, SlowRecord: x.slowRecord,
 			Age: max(at, l.now).Sub(x.granted), Usual: t.estimate(x.worker), Left: l.timeLeft(x), Waits: x.waits(), Read: x.read,
 		}
 		if t.kind == plan.KindProcess && t.work.scans() {

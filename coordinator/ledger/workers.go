@@ -280,6 +280,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	l.order(Renewed{e.Worker, e.Session, e.Sequence})
 	for _, p := range e.Progress {
 		if x := l.leases[plan.FenceOf(p.Fence)]; x != nil && x.worker == w {
+			l.showProgress(x, p)
 			l.progress(x, p)
 		}
 	}

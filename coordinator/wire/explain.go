@@ -73,7 +73,7 @@ func Running(p *pb.Plan, leases []why.Lease) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, x := range leases {
 		m := &pb.RunningBatch{
-			Batch: x.Batch, Attempt: x.Attempt, Worker: string(x.Worker), Kind: x.Kind,
+			Batch: x.Batch, Attempt: x.Attempt, Worker: string(x.Worker), Kind: x.Kind, SlowRecord: x.SlowRecord,
 			Waiting: x.Waits, Age: durationpb.New(x.Age), Left: durationpb.New(x.Left), Records: x.Read.GetRecords(),
 		}
 		if x.Usual > 0 {

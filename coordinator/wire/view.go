@@ -26,6 +26,9 @@ const maxUnable = 5
 // maxSkipped is how many skipped records a job shows.
 const maxSkipped = 20
 
+// maxRetryingBytes limits JobStats.retrying.
+const maxRetryingBytes = 1_000
+
 // MaxInputs is how many inputs of a failed batch are listed.
 const MaxInputs = 3
 
@@ -153,6 +156,9 @@ func stats(v why.Job) *pb.JobStats {
 		Elapsed:        durationpb.New(s.Elapsed),
 		Merges:         s.Merges,
 		Status:         s.Status,
+		Items:          &pb.Items{Unit: s.Items.Unit, Done: s.Items.Done, Total: s.Items.Total},
+		Slow:           Running(v.Plan, v.Slow),
+		Retrying:       api.Clip(s.Retrying, maxRetryingBytes),
 		Skipped:        skipped(slices.Concat(v.Skips, v.Breaks)),
 		SlotTime:       s.Time.Proto(),
 	}

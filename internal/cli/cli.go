@@ -38,6 +38,7 @@ import (
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/supervisor"
 	"github.com/millrace/millrace/internal/view"
@@ -80,6 +81,9 @@ type app struct {
 	// the process.
 	drains  atomic.Bool
 	stopNow context.Context // cancelled when a draining worker must stop immediately
+
+	runArgs []string         // the arguments of `millrace run`, to be saved with an unfinished job
+	saved   *runner.SavedRun // from --continue; locked until the process exits
 
 	events       eventLog
 	statsWritten bool // true once the job's summary was written to the --stats file
@@ -128,6 +132,9 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.
 	help := output.New(a.stdout, nil)
 	root.SetOut(help)
+	if args, err = a.withSavedArgs(root, args); err != nil {
+		return a.report(err)
+	}
 	args, err = jobflags.ProtectLists(root, args)
 	if err != nil {
 		return a.report(usage("%w", err))

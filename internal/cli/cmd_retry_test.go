@@ -238,7 +238,7 @@ func TestRunReplacesAFailedJob(t *testing.T) {
 		w.want(w.run("", append(args, more...)...), status, stdout, stderr)
 	}
 	run(1, "", "same command again", onlyA, "--key", "k")
-	run(1, "", "the input is that of the first run", onlyA, "--key", "k")
+	run(1, "", "continuing an earlier run", onlyA, "--key", "k")
 	run(0, "a\nb\n", "starting anew", "cat", "--key", "k")
 
 	if err := os.Mkdir(filepath.Join(w.dir, "out"), 0o755); err != nil {
@@ -246,7 +246,7 @@ func TestRunReplacesAFailedJob(t *testing.T) {
 	}
 	run(1, "", "same command again", onlyA, "--output", "out")
 	w.write("2.txt", "aa\n")
-	run(0, "", "starting anew", onlyA, "--output", "out")
+	run(0, "", "starting anew", onlyA, "--output", "out", "--if-changed", "restart")
 	if left, _ := filepath.Glob(filepath.Join(w.dir, "store", "runs", "*")); len(left) > 0 {
 		t.Errorf("left in the store: %v", left)
 	}

@@ -3,9 +3,11 @@ package cli
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"os"
 	"runtime"
 	"runtime/debug"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -90,7 +92,10 @@ const runExample = `  # Count requests by status
   millrace run access.csv --follow --sql "SELECT count(*) AS n,
     time_bucket(INTERVAL '1 minute', ts) AS minute FROM input GROUP BY minute"
 
-  # Run a job file; after a failure, the same command continues it
+  # Continue a run that failed or was interrupted, with fewer calls at once
+  millrace run --continue k3x9a -j 10
+
+  # Run a job file; even after a crash, the same command continues it
   millrace run job.yaml --store state`
 
 func (a *app) runCommand() *cobra.Command {
@@ -119,7 +124,16 @@ func addRunFlags(cmd *cobra.Command) *runOptions {
 	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
 	f.StringVar(&o.Store, "store", "", "save progress in this `folder` or bucket URL, so the same command continues after a failure or an interruption")
-	f.StringVar(&o.Key, "key", "", "identify the job in --store by this `text` instead of by its settings and files")
+	f.StringVar(&o.Key, "key", "", "identify the job in --store by this `text` instead of by its settings")
+	f.String(continueFlag, "", "continue the run that has printed this `ID`; it needs no other arguments")
+	f.Var(settings.Func("action", func(s string) error {
+		if o.IfChanged = s; s != runner.Keep && s != runner.Restart {
+			return fmt.Errorf("%q is neither keep nor restart", s)
+		}
+		return nil
+	}), ifChangedFlag, "if code or input has changed since the run that is continued: keep its finished batches, or restart")
+	complete(cmd, ifChangedFlag, runner.Keep, runner.Restart)
+	f.Duration(&o.SaveAfter, "save-after", runner.DefaultSaveAfter.String(), time.Nanosecond, "save an unfinished run for --continue if it has worked this long")
 	return o
 }
 
@@ -190,6 +204,9 @@ func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*
 
 // run runs a job in this process.
 func (a *app) run(ctx context.Context, job *newJob, o *runOptions) error {
+	if o.Args, o.Continues = a.runArgs, a.saved; o.Continues != nil && o.Store != "" {
+		return usage("a saved run can't move to a store: leave out --store or --continue")
+	}
 	r, err := a.reporterFor(ctx, nil, job)
 	if err != nil {
 		return err

@@ -30,8 +30,9 @@ output file (-o out.parquet) is written on this machine, and needs --wait.
 
 Use --upload if the workers can't see your files. It copies the input and the
 tables to the coordinator's store, along with files that the command names with
-./ and local modules that a Python file imports. Up to 1 MiB of text or JSON
-lines on standard input is sent even without --upload.
+./ and local modules that a Python file imports. --upload-file adds other files,
+such as a model. Up to 1 MiB of text or JSON lines on standard input is sent
+even without --upload.
 
 An input or a table can be job:ID, the result of an earlier job. The command
 waits for that job, reads its result, and uploads it.`
@@ -60,11 +61,11 @@ const submitExample = `  # Count requests by status, and wait for the result
 // removes the flags for local jobs, such as --slots, and adds the flags for clusters.
 func submitGroups() []flagGroup {
 	groups := []flagGroup{
-		{"Submit the job", []string{"wait", "upload", "keep", "key", "cancel-on-interrupt"}},
+		{"Submit the job", []string{"wait", "upload", "upload-file", "keep", "key", "cancel-on-interrupt"}},
 	}
 	for _, group := range runGroups {
 		group.flags = slices.DeleteFunc(slices.Clone(group.flags), func(name string) bool {
-			return slices.Contains([]string{"slots", "max-memory", "store", "key"}, name)
+			return slices.Contains([]string{"slots", "max-memory", continueFlag, ifChangedFlag, "save-after", "store", "key"}, name)
 		})
 		groups = append(groups, group)
 	}
@@ -104,6 +105,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.BoolVar(&o.Wait, "wait", false, "wait for the job and print its result")
 	f.BoolVar(&o.CancelOnInterrupt, "cancel-on-interrupt", false, "with --wait, cancel the job on Ctrl-C or SIGTERM")
 	f.BoolVar(&o.Upload, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
+	f.StringArrayVar(&o.Files, "upload-file", nil, "also upload this `file` or folder for the program or function, such as a model; implies --upload (repeatable)")
 	f.StringVar(&o.Key, "key", "", "an idempotency key: submitting again with the same `text` returns the same job")
 	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	f.VarP(settings.Func("time", func(s string) error {

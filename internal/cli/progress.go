@@ -13,6 +13,7 @@ import (
 	"github.com/vbauerster/mpb/v8/decor"
 	"golang.org/x/term"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
@@ -240,16 +241,19 @@ func (s *barStatus) jobFigures(age time.Duration) []string {
 		return []string{view.Plain(stats.GetStatus())}
 	}
 	var parts []string
-	if stats.GetBatchesDone() > 0 {
-		parts = append(parts, view.Count(stats.GetBatchesDone(), "batch", "batches"))
+	items := stats.GetItems()
+	if items.GetDone() > 0 || items.GetTotal() > 0 {
+		parts = append(parts, view.Items(stats))
 	}
 	if stats.GetRetries() > 0 {
 		parts = append(parts, view.Count(stats.GetRetries(), "retry", "retries"))
 	}
-	if stats.GetBatchesDone() > 0 { // the speed is unknown before the first batch is done
-		counters, elapsed := stats.GetCounters(), max(stats.GetElapsed().AsDuration().Seconds(), 0.001)
-		parts = append(parts, view.Compact(float64(counters.GetRecordsIn())/elapsed)+" records/s",
-			view.Size(int64(float64(counters.GetBytesIn())/elapsed))+"/s")
+	elapsed := max(stats.GetElapsed().AsDuration().Seconds(), 0.001)
+	if items.GetDone() > 0 {
+		parts = append(parts, view.Speed(float64(items.GetDone())/elapsed, items.GetUnit()))
+	}
+	if bytes := stats.GetCounters().GetBytesIn(); bytes > 0 && items.GetUnit() != api.UnitRun {
+		parts = append(parts, view.Size(int64(float64(bytes)/elapsed))+"/s")
 	}
 	if left := stats.GetRemaining(); left != nil {
 		return append(parts, seconds(max(left.AsDuration()-age, 0))+" left")

@@ -111,6 +111,7 @@ type reporter struct {
 	deadLetters *flagFile
 	lettersErr  error // the first error from writing to deadLetters
 	bar         *progressBar
+	live        liveText
 
 	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
 	waitText   string      // the latest explanation of why the job is waiting
@@ -193,7 +194,7 @@ func (r *reporter) runnerOptions() runner.Options {
 	hasEvents := r.app.events.path != ""
 	return runner.Options{
 		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain,
-		WantWaiting: hasEvents || r.shouldExplainWaiting(), WantProgramOutput: hasEvents, WantDeadLetters: hasEvents || r.deadLetters != nil,
+		WantWaiting: hasEvents || r.shouldExplainWaiting(), WantProgramOutput: hasEvents || r.showsProgramOutput(), WantDeadLetters: hasEvents || r.deadLetters != nil,
 	}
 }
 
@@ -219,6 +220,9 @@ func (r *reporter) handle(event *pb.Event) {
 		r.first = cmp.Or(r.first, e.Progress)
 		r.bar.setJob(e.Progress)
 		r.showGuesses(e.Progress)
+		r.showTrouble(e.Progress.GetStats())
+	case *pb.Event_ProgramOutput:
+		r.showProgramOutput(e.ProgramOutput.GetText())
 	case *pb.Event_Activity:
 		r.bar.setActivity(e.Activity)
 	case *pb.Event_Waiting:
@@ -347,6 +351,9 @@ func (r *reporter) printOutcome() error {
 		return view.WriteJSONLine(r.app.stderr, r.summary)
 	}
 	r.printProblems()
+	if id := r.summary.GetLocal().GetSavedAs(); id != "" {
+		defer fmt.Fprintf(r.app.stderr, "the finished batches are saved; to run the rest: %s\n", continueCommand(id))
+	}
 	switch {
 	case r.options.quiet:
 		return nil
@@ -365,7 +372,7 @@ func (r *reporter) printProblems() {
 	job, stderr := r.summary.GetJob(), r.app.stderr
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		reword := func(message string) string { return r.options.query.WithPlace(jobflags.WithFlagNames(message)) }
-		view.WriteFailure(stderr, "the job", job.GetFailure(), reword)
+		view.WriteFailure(stderr, "the job", r.live.withoutShown(job.GetFailure()), reword)
 		view.WriteHints(stderr, view.FailureHint(job.GetFailure(), r.spec), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.uploadHint(), r.retryHint())
 	}
 	switch {
@@ -394,7 +401,7 @@ func (r *reporter) retryHint() string {
 	case r.conn != nil:
 		return view.RetryHint(job, r.options.file)
 	case r.summary.GetLocal().GetResumable() && job.GetRetriable():
-		return "fix the cause, then run the same command again to continue; if you change the flags, the Python file or the input, the job starts over"
+		return "fix the cause, then run the same command again to continue; with other flags, the job starts over"
 	}
 	return ""
 }

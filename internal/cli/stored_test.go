@@ -62,7 +62,7 @@ func TestRunReplacesAnInterruptedJob(t *testing.T) {
 			}
 			stop(w, storedJob("-o", "out/"))
 			w.write("3.txt", "c\n")
-			w.want(w.run("", storedJob("-o", "out/")...), 0, "", "starting anew", "wrote 3 files")
+			w.want(w.run("", storedJob("-o", "out/", "--if-changed", "restart")...), 0, "", "starting anew", "wrote 3 files")
 			if left := w.list("out"); slices.ContainsFunc(left, func(name string) bool { return name[0] == '_' && name != "_SUCCESS" }) {
 				t.Errorf("left in the output folder: %v", left)
 			}

@@ -8,9 +8,11 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"net"
 	"path/filepath"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -66,6 +68,14 @@ type Config struct {
 	Resumable bool
 	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
 	GPUs []string
+	// RetainBytes is the largest result that Cluster.Save can keep.
+	RetainBytes int64
+	// Continues is the saved job to start with, or nil. Objects holds its objects.
+	Continues *coordinator.Continued
+	Objects   fs.FS
+	// Modules and ReadsEdited are as in agent.Config.
+	Modules     map[string]string
+	ReadsEdited bool
 	// Labels are the worker's labels. They should include every label that the job requires.
 	Labels map[string]string
 	// Console is the standard input and output of streaming jobs. It may be nil.
@@ -89,6 +99,10 @@ type Config struct {
 type Cluster struct {
 	// Client is connected to the coordinator.
 	Client *api.Client
+
+	coordinator *coordinator.Coordinator
+	store       store.Store
+	saving      atomic.Bool
 
 	listener *bufconn.Listener
 	server   *grpc.Server
@@ -128,6 +142,7 @@ func Start(config Config) (*Cluster, error) {
 	c := &Cluster{listener: bufconn.Listen(pipeBytes), leads: make(chan struct{}), ended: make(chan error, 3)}
 	c.alive, c.cancel = context.WithCancelCause(context.Background())
 	coordinatorConfig := coordinator.Config{Logger: config.Logger, LoneWorker: true, Cores: config.Cores}
+	coordinatorConfig.RetainBytes, coordinatorConfig.Continues = config.RetainBytes, config.Continues
 	if config.Store != nil {
 		c.persist(&coordinatorConfig)
 	} else {
@@ -141,6 +156,7 @@ func Start(config Config) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
+	c.coordinator, c.store = coord, config.Store
 	c.server = grpc.NewServer(coord.ServerOptions()...)
 	coord.Register(c.server)
 	c.start("coordinator", func() error { return coord.Run(c.alive) })
@@ -155,10 +171,14 @@ func Start(config Config) (*Cluster, error) {
 // folder when the memory is full.
 func addScratchStore(config *Config) error {
 	folder, err := store.OpenScratch(filepath.Join(config.Folder, "store"))
-	if err == nil {
-		config.Store = store.NewSpill(min(config.MemoryBytes/storeShare, maxStoreMemory), folder)
+	if err != nil {
+		return err
 	}
-	return err
+	config.Store = store.NewSpill(min(config.MemoryBytes/storeShare, maxStoreMemory), folder)
+	if config.Objects == nil {
+		return nil
+	}
+	return copyObjects(config.Store, config.Objects)
 }
 
 // persist configures the coordinator to keep its job log in the store. The cluster stops if another
@@ -196,6 +216,7 @@ func (c *Cluster) join(config Config, alone bool) error {
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console, ProgramOutput: config.ProgramOutput, Force: config.Force,
+		KeepsFiles: c.saving.Load, Modules: config.Modules, ReadsEdited: config.ReadsEdited,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
 	})
 	if err != nil {

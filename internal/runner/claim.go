@@ -23,7 +23,7 @@ import (
 // earlier job. On a nil claim, hold(), release() and delete() do nothing.
 type claim struct {
 	Folder string // the job's folder in the store
-	Spec   string // the hash of the job's spec
+	Spec   string // the hash of the job's spec, without its code
 	Job    string // the job's ID; empty until the job is submitted, and for a stream
 	Stream bool   // the job is a stream, whose checkpoint no other job may remove
 	Output string // the absolute path of the job's output folder, if it has one
@@ -32,8 +32,9 @@ type claim struct {
 	Process int
 	Version int // increases each time the claim is stored
 
-	store  store.Store
-	prefix string // the start of the object names of all versions
+	contested bool // another process may be running the same job
+	store     store.Store
+	prefix    string // the start of the object names of all versions
 }
 
 // maxClaimBytes limits the size of a claim.
@@ -43,7 +44,7 @@ const maxClaimBytes = 64 << 10
 // claim is nil if the job needs no claim. If a different, stopped job holds the key or folder, makeClaim
 // first removes that job from the store.
 func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string) (*claim, error) {
-	spec, err := deterministic.Marshal(r.spec)
+	spec, err := deterministic.Marshal(withoutCode(r.spec))
 	c := &claim{Folder: folder, Spec: fmt.Sprintf("%x", sha256.Sum256(spec)), Stream: r.spec.GetFollow() != nil, store: all}
 	c.Host, _ = os.Hostname() // if the host name is unknown, mayBeRunning assumes that a claim's process still runs
 	if files := r.spec.GetSink().GetFiles(); files != nil && err == nil {
@@ -70,9 +71,9 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 	case old.Stream:
 		return nil, invalid("--key %q belongs to a stream in this store: choose another --key", key)
 	case old.Folder == c.Folder && old.Spec == c.Spec:
-		c.Job = old.Job
+		c.Job, c.contested = old.Job, old.mayBeRunning(c.Host)
 	case !old.mayBeRunning(c.Host):
-		r.notef("starting anew: the job or its input has changed since the last run")
+		r.notef("starting anew: the job has changed since the last run")
 		err = old.removeJob(ctx)
 	case key != "":
 		return nil, invalid("--key %q belongs to a different job, which process %d on %s may still be running: let that command finish, or choose another --key",
@@ -175,14 +176,20 @@ func (c *claim) delete(ctx context.Context) error {
 // removeJob deletes the claim's job from the store. Then it deletes the job's uncommitted output files,
 // and finally the claim.
 func (c *claim) removeJob(ctx context.Context) error {
-	if err := store.DeleteAll(ctx, c.store, c.Folder+"/"); err != nil {
+	if err := deleteStored(ctx, c.store, c.Folder); err != nil {
 		return err
 	}
-	if c.Output != "" && c.Job != "" {
-		spec := &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: c.Output}}}
-		if err := sink.In(nil, &pb.JobContext{JobId: c.Job, Spec: spec}).Discard(); err != nil {
-			return err
-		}
+	if err := discardOutput(c.Job, c.Output); err != nil {
+		return err
 	}
 	return c.delete(ctx)
+}
+
+// discardOutput deletes a job's uncommitted files in an output folder. Both names may be empty.
+func discardOutput(job, folder string) error {
+	if job == "" || folder == "" {
+		return nil
+	}
+	spec := &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}
+	return sink.In(nil, &pb.JobContext{JobId: job, Spec: spec}).Discard()
 }

@@ -15,8 +15,9 @@ import (
 var importStatement = regexp.MustCompile(`(?m)^[ \t]*(?:import[ \t]+([\w. \t,]+)|from[ \t]+([\w.]+)[ \t]+import)`)
 
 // localImports returns the files that a Python file imports from its own folder or package, directly or indirectly.
-// For an imported package, it returns all files of the package. Installed modules are omitted.
-func localImports(path string) []string {
+// For an imported package, it returns all files of the package. Installed modules are omitted. It also
+// searches the folders in more.
+func localImports(path string, more ...string) []string {
 	if filepath.Ext(path) != ".py" {
 		return nil
 	}
@@ -31,6 +32,9 @@ func localImports(path string) []string {
 			files := moduleFiles(filepath.Join(folder, name))
 			if name == own && len(files) == 0 { // only modules: the folder may also have the job's data and results
 				files = slices.DeleteFunc(moduleFiles(filepath.Join(root, name)), func(file string) bool { return filepath.Ext(file) != ".py" })
+			}
+			for i := 0; i < len(more) && len(files) == 0; i++ {
+				files = moduleFiles(filepath.Join(more[i], name))
 			}
 			for _, file := range files {
 				if file == path || slices.Contains(found, file) {

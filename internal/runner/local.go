@@ -38,13 +38,22 @@ type Local struct {
 	Logger *slog.Logger
 
 	// Store is the folder or bucket URL that keeps the job's progress, so that a later run can continue
-	// the job. If Store is empty, the progress is lost when Run returns.
+	// the job. If Store is empty, see Args.
 	Store string
-	// Key identifies the job in Store. If Key is empty, the spec and the input files identify the job.
+	// Key identifies the job in Store. If Key is empty, the spec identifies the job.
 	Key string
 	// AllowBad treats a job as finished even if the job has set bad records aside. Otherwise such a job
 	// stays in Store, and the next run retries these records.
 	AllowBad bool
+
+	// Args are the arguments of `millrace run`. If they are set and Store is not, a job that has run for
+	// SaveAfter and ends unfinished is saved with them in the user's state folder.
+	Args      []string
+	SaveAfter time.Duration
+	// Continues is the saved run to continue, or nil.
+	Continues *SavedRun
+	// IfChanged says what to do if the code or the input of a continued job has changed: Keep or Restart.
+	IfChanged string
 
 	// Revise, if set, gets the job's plan before the job runs, and may change the job's stages. Pipes are
 	// read only once for both. It can't be used with Store.
@@ -109,12 +118,18 @@ func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err 
 		}
 		defer func() { err = cmp.Or(err, stored.close()) }()
 		config.Store = stored.folder
+		if r.spec.GetFollow() == nil { // a stream with new code becomes a new job
+			config.Modules, config.ReadsEdited = modulesOf(r.spec), r.editedInput
+		}
 	}
 	if r.spec.GetFollow() != nil {
 		config.Console = r.console(ctx, stored != nil)
 	}
 	if r.WantProgramOutput {
 		config.ProgramOutput = r.emitProgramOutput
+	}
+	if local.Args != nil && stored == nil && !r.Explain && r.spec.GetFollow() == nil {
+		return r.runSaving(ctx, local, config)
 	}
 	cluster, err := embedded.Start(config)
 	if err != nil {

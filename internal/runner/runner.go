@@ -57,6 +57,8 @@ type run struct {
 	latest  atomic.Pointer[pb.Job] // the job's last known status
 	// The job is done, but its result didn't reach Output.
 	undelivered bool
+	// The input has changed since the job was planned, and the user keeps the finished batches.
+	editedInput bool
 	// earlierOutput is the programs' output from before a retry, which is not emitted again.
 	earlierOutput map[logKey]bool
 

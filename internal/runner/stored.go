@@ -1,9 +1,11 @@
 package runner
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"path/filepath"
@@ -16,10 +18,9 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
-	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
+	framing "github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -41,6 +42,8 @@ var deterministic = proto.MarshalOptions{Deterministic: true}
 type storedRun struct {
 	*run
 	local   Local
+	all     store.Store
+	name    string      // of the job's folder
 	folder  store.Store // this job's part of the store
 	claim   *claim      // reserves the job's --key or output folder; may be nil
 	retried bool        // this run found an ended job in the store, and retried it
@@ -70,7 +73,7 @@ func (r *run) openStored(ctx context.Context, local Local) (*storedRun, error) {
 	identity := []byte(local.Key)
 	if local.Key == "" {
 		var err error
-		if identity, err = jobIdentity(ctx, r.spec, local.Version); err != nil {
+		if identity, err = jobIdentity(r.spec, local.Version); err != nil {
 			return nil, err
 		}
 	}
@@ -83,13 +86,19 @@ func (r *run) openStored(ctx context.Context, local Local) (*storedRun, error) {
 	if err != nil {
 		return nil, errors.Join(err, all.Close())
 	}
-	return &storedRun{run: r, local: local, folder: store.Under(all, folder), claim: claim}, nil
+	s := &storedRun{run: r, local: local, all: all, name: folder, folder: store.Under(all, folder), claim: claim}
+	if r.spec.GetFollow() == nil {
+		if err := s.compare(ctx); err != nil {
+			return nil, errors.Join(err, all.Close())
+		}
+	}
+	return s, nil
 }
 
-// jobIdentity returns bytes that are equal for two runs of the same job on the same files. A stream's
+// jobIdentity returns bytes that are equal for two runs of the same command. A stream's
 // identity consists of the working directory and the stream's name, source and sink. So a stream with a
 // changed query replaces the earlier stream.
-func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte, error) {
+func jobIdentity(spec *pb.JobSpec, version string) ([]byte, error) {
 	workDir, err := filepath.Abs(".")
 	if err != nil {
 		return nil, err
@@ -98,27 +107,64 @@ func jobIdentity(ctx context.Context, spec *pb.JobSpec, version string) ([]byte,
 		route := &pb.JobSpec{Name: spec.GetName(), Source: spec.GetSource(), Sink: spec.GetSink()}
 		return deterministic.MarshalAppend([]byte(workDir+"\n"), route)
 	}
-	parts := []proto.Message{spec}
-	if api.HasInput(spec) {
-		files, err := source.List(ctx, spec.GetSource(), source.Options{})
-		if err != nil {
-			return nil, err
-		}
-		parts = append(parts, &pb.Plan{Fragments: files})
+	return deterministic.MarshalAppend([]byte(version+"\n"+workDir+"\n"), withoutCode(spec))
+}
+
+// fingerprintSuffix turns the name of a job's folder into that of its fingerprint.
+const fingerprintSuffix = ".fingerprint"
+
+// maxFingerprintBytes limits the size of a stored fingerprint.
+const maxFingerprintBytes = 16 << 20
+
+// compare applies checkChanges to the job in the store, and then stores the current fingerprint.
+func (s *storedRun) compare(ctx context.Context) error {
+	name, now := s.name+fingerprintSuffix, fingerprintOf(ctx, s.spec)
+	var before fingerprint
+	text, err := framing.ReadSingle(ctx, s.all, name, maxFingerprintBytes)
+	if errors.Is(err, store.ErrMissing) {
+		before = now
+	} else if err = cmp.Or(err, json.Unmarshal(text, &before)); err != nil {
+		return fmt.Errorf("%w; use another --store", err)
 	}
-	for _, table := range catalog.Tables(ctx, spec) {
-		// Skip a missing table. The job fails later and reports it.
-		if files, err := source.List(ctx, table.GetSource(), source.Options{}); err == nil {
-			parts = append(parts, &pb.Plan{Fragments: files})
-		}
+	ifChanged := s.local.IfChanged
+	if s.local.Key != "" {
+		ifChanged = cmp.Or(ifChanged, Keep)
 	}
-	identity := []byte(version + "\n" + workDir + "\n")
-	for _, part := range parts {
-		if identity, err = deterministic.MarshalAppend(identity, part); err != nil {
-			return nil, err
-		}
+	restart, err := s.checkChanges(before, now, ifChanged)
+	if restart {
+		err = s.discard(ctx)
 	}
-	return identity, nil
+	if s.editedInput { // the plan still has the first run's files
+		now.Input = before.Input
+	}
+	current, _ := json.Marshal(now) // it has only strings
+	if err != nil || bytes.Equal(current, text) {
+		return err
+	}
+	err = cmp.Or(s.all.Delete(ctx, name), s.all.Create(ctx, name, bytes.NewReader(framing.Single(current))))
+	if errors.Is(err, store.ErrExists) { // a concurrent run was first
+		return nil
+	}
+	return err
+}
+
+// discard removes the earlier run's job, so that this run starts again.
+func (s *storedRun) discard(ctx context.Context) error {
+	switch c := s.claim; {
+	case c == nil:
+		return deleteStored(ctx, s.all, s.name)
+	case c.contested:
+		return invalid("another process may still be running this job: let that command finish")
+	}
+	return s.claim.removeJob(ctx)
+}
+
+// deleteStored deletes a job's folder in a store, and then its fingerprint.
+func deleteStored(ctx context.Context, all store.Store, folder string) error {
+	if err := store.DeleteAll(ctx, all, folder+"/"); err != nil {
+		return err
+	}
+	return all.Delete(ctx, folder+fingerprintSuffix)
 }
 
 // follow starts or continues the job, and waits for it to end. An interruption stops the embedded
@@ -157,10 +203,12 @@ func (s *storedRun) resume(ctx context.Context) error {
 		return s.resumeStream(ctx)
 	}
 	if err := s.submit(ctx, storedKey, api.KeepFor(storedKeepFor)); err != nil {
-		if others, _ := s.client.List(ctx, 1); len(others) > 0 && api.CodeOf(err) == api.Invalid {
-			return invalid("--key %q belongs to another job in this store: choose another --key", s.local.Key)
+		// The submission differs from the earlier one if the Python code has changed.
+		earlier, _ := s.client.List(ctx, 1)
+		if len(earlier) == 0 || api.CodeOf(err) != api.Invalid || earlier[0].GetUploading() {
+			return err
 		}
-		return err
+		s.latest.Store(earlier[0])
 	}
 	job := s.latest.Load()
 	if err := s.claim.hold(ctx, job.GetId()); err != nil {
@@ -176,9 +224,6 @@ func (s *storedRun) resume(ctx context.Context) error {
 	}
 	if done := job.GetStats().GetBatchesDone(); done > 0 {
 		s.notef("continuing an earlier run: %s done", view.Count(done, "batch is", "batches are"))
-		if s.local.Key != "" {
-			s.notef("with --key, the input is that of the first run: new files and changes to finished files are ignored; another --key starts anew")
-		}
 	}
 	return nil
 }
@@ -262,7 +307,7 @@ func (s *storedRun) close() (err error) {
 	case keepJob:
 		err = s.claim.release(ctx)
 	case removeJob:
-		if err = store.DeleteAll(ctx, s.folder, ""); err == nil {
+		if err = deleteStored(ctx, s.all, s.name); err == nil {
 			err = s.claim.delete(ctx)
 		}
 	}

@@ -23,6 +23,8 @@ type Submission struct {
 	Request []api.SubmitOption
 	// Upload sends the job's input, tables and programs to the cluster.
 	Upload bool
+	// Files are further files and folders for the job's programs. They imply Upload.
+	Files []string
 	// Wait makes Submit wait until the job ends, and read the job's result.
 	Wait bool
 	// CancelOnInterrupt cancels the job if the user interrupts the wait. If it is false, an interruption
@@ -49,6 +51,7 @@ func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submiss
 
 // submitWithInputs makes the job's inputs available to the workers, and submits the job.
 func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
+	s.Upload = s.Upload || len(s.Files) > 0
 	if err := checkClusterInputs(r.spec, s.Upload); err != nil {
 		return err
 	}
@@ -74,7 +77,7 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 		if s.Upload {
 			toUpload = r.spec
 		}
-		files, err := r.collectUploads(ctx, toUpload)
+		files, err := r.collectUploads(ctx, toUpload, s.Files...)
 		if err != nil {
 			return err
 		}

@@ -139,8 +139,9 @@ func newUploadList(workDir string) *uploadList {
 	return &uploadList{workDir: workDir, numbers: map[string]uint32{}, programs: map[string]bool{}}
 }
 
-// collectUploads lists the local files to upload with a job: its input files, tables and programs.
-func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Upload, error) {
+// collectUploads lists the local files to upload with a job: its input files, tables and programs, and
+// more files for the programs.
+func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...string) ([]*pb.Upload, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
 		return nil, err
@@ -166,6 +167,11 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec) ([]*pb.Uploa
 	if spec.GetFollow() == nil {
 		if err := u.addTables(ctx, catalog.Tables(ctx, spec), listing); err != nil {
 			return nil, err
+		}
+	}
+	for _, path := range more {
+		if err := u.addProgramTree(path); err != nil {
+			return nil, invalid("--upload-file: %v", err)
 		}
 	}
 	for _, stage := range api.Stages(spec) {
@@ -226,7 +232,7 @@ func lakeProblem(src *pb.Source, files []*pb.Fragment) error {
 // that the file imports.
 func (u *uploadList) addPrograms(stage *pb.Stage) error {
 	if path, function, ok := api.SplitPython(stage.GetPython()); ok {
-		if len(localImports(path)) == 0 {
+		if len(localImports(path)) == 0 && len(u.programs) == 0 {
 			return nil // nothing to upload: the spec already contains the Python file's text
 		}
 		if err := u.addWithImports(path); err != nil {
@@ -258,6 +264,23 @@ func (u *uploadList) addWithImports(path string) error {
 		}
 	}
 	return nil
+}
+
+// addProgramTree adds a file, or all files below a folder. It follows links, which model caches use.
+func (u *uploadList) addProgramTree(path string) error {
+	switch info, err := os.Stat(path); {
+	case err != nil:
+		return err
+	case info.Mode().IsRegular():
+		return u.addProgramFile(path)
+	case !info.IsDir():
+		return fmt.Errorf("%s is neither a file nor a folder", path)
+	}
+	entries, err := os.ReadDir(path)
+	for i := 0; i < len(entries) && err == nil; i++ {
+		err = u.addProgramTree(filepath.Join(path, entries[i].Name()))
+	}
+	return err
 }
 
 func (u *uploadList) addProgramFile(path string) error {

@@ -117,9 +117,15 @@ func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
 // unseenPath matches the errors of a worker that may not read a path, or that doesn't find it.
 var unseenPath = regexp.MustCompile(`--data-root|no such file|no file matches`)
 
+// missingFile matches the errors of programs and Python libraries that don't find a file.
+var missingFile = regexp.MustCompile(`FileNotFoundError|No such file or directory|NO_SUCHFILE`)
+
 // UploadHint suggests --upload if the workers of a cluster can't see a job's input. Otherwise it returns
 // "". The spec may be nil.
 func UploadHint(f *pb.Failure, spec *pb.JobSpec) string {
+	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
+		return "if the code needs a file from this machine, such as a model, submit --upload-file PATH sends it to the workers"
+	}
 	folder := spec.GetSink().GetFiles().GetFolder()
 	aboutOutput := folder != "" && strings.Contains(f.GetMessage(), folder+" ")
 	if spec.GetFollow() != nil || aboutOutput || !unseenPath.MatchString(f.GetMessage()) {

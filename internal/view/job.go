@@ -92,8 +92,13 @@ func Job(job *pb.Job, waitReasons []string) string {
 	}
 	line("time", timeLine(stats))
 	if stats.GetPositionsTotal() > 0 {
-		line("input", fmt.Sprintf("%s done: %s, %s", percent(stats), Count(counters.GetRecordsIn(), "record", "records"), Size(counters.GetBytesIn())))
+		line("input", percent(stats)+" done: "+inputDone(stats))
 		line("batches", batchLine(stats))
+	}
+	line("repeated", repeated(stats))
+	line("retrying", stats.GetRetrying())
+	for _, batch := range stats.GetSlow() {
+		line("slow", SlowBatch(batch))
 	}
 	line("stream", stats.GetStatus())
 	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))

@@ -30,9 +30,13 @@ func Summary(summary *pb.Summary) string {
 	}
 	fmt.Fprintf(&b, "%s in %s", api.ShortName(job.GetState()), Duration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
 	if stats.GetBatchesDone() > 0 || stats.GetRetries() > 0 {
-		counters := stats.GetCounters()
-		fmt.Fprintf(&b, ": %s, %s, %s",
-			Count(counters.GetRecordsIn(), "record", "records"), Size(counters.GetBytesIn()), Count(stats.GetRetries(), "retry", "retries"))
+		fmt.Fprintf(&b, ": %s", inputDone(stats))
+		if stats.GetRetries() > 0 || repeated(stats) == "" { // a repeated call is no retry of a batch
+			fmt.Fprintf(&b, ", %s", Count(stats.GetRetries(), "retry", "retries"))
+		}
+		if text := repeated(stats); text != "" {
+			fmt.Fprintf(&b, ", %s", text)
+		}
 	}
 	return b.String() + "\n"
 }

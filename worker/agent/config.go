@@ -83,6 +83,13 @@ type Config struct {
 	// Alone means that this is the only worker, and that the coordinator and all jobs end with it. The worker
 	// then removes uncommitted output files when it exits.
 	Alone bool
+	// KeepsFiles reports whether an Alone worker must leave those files to a later process; may be nil.
+	KeepsFiles func() bool
+	// Modules replaces the source code of Python functions, by FILE.py:FUNCTION. A continued job's plan has
+	// the code of its first run.
+	Modules map[string]string
+	// ReadsEdited is as in attempt.Config.
+	ReadsEdited bool
 	// Dial connects to the coordinator at an address, or to the last known leader if the address is empty. It
 	// doesn't wait for an answer.
 	Dial func(address string) (Conn, error)

@@ -138,7 +138,11 @@ func (r *running) awaitEnds(ctx context.Context) {
 func (a *Agent) endRest() {
 	if a.config.Alone {
 		for _, job := range a.jobs() {
-			a.end(job)
+			if keeps := a.config.KeepsFiles; keeps != nil && keeps() {
+				a.release(job)
+			} else {
+				a.end(job)
+			}
 		}
 	}
 	for _, e := range a.ending {

@@ -6,6 +6,8 @@ import (
 	"maps"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
@@ -35,7 +37,7 @@ func (a *Agent) makeRunner() {
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp,
 		Roots: c.Roots, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
-		ProgramOutput: c.ProgramOutput,
+		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited,
 	})
 	if !c.Alone { // a lone worker makes its own plans, and no client asks for its logs
 		a.runner.Verify = a.verify
@@ -91,6 +93,10 @@ func (a *Agent) processors() []string {
 
 // makeStep makes the processor for a step of a plan.
 func (a *Agent) makeStep(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
+	if module, ok := a.config.Modules[step.GetPython().GetFunction()]; ok {
+		step = proto.CloneOf(step)
+		step.GetPython().Options.Module = module
+	}
 	made, err := a.makeProcessor(job, step)
 	if err != nil || len(step.GetTables()) == 0 {
 		return made, err

@@ -70,6 +70,8 @@ type Config struct {
 	Logs *joblog.Writer
 	// ProgramOutput receives the same messages at once. It may be nil.
 	ProgramOutput func(*pb.LogEntry)
+	// ReadsEdited accepts input files that have changed since the job was planned, where possible.
+	ReadsEdited bool
 	// Uploads reads the files that clients have uploaded; there are none when nil.
 	Uploads *uploads.Uploads
 	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.
@@ -127,6 +129,7 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	var damage atomic.Pointer[store.Damage]
 	ctx = store.WatchDamage(remote.WithLease(ctx, r.Proof(lease)), &damage)
 	lease, job, err := r.complete(ctx, lease, job)
+	lease = r.withEdits(lease, job)
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
 	if err == nil {

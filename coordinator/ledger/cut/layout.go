@@ -296,3 +296,11 @@ func (y *Layout) fixPieces() {
 		extent -= y.extent(f)
 	}
 }
+
+// Finished counts the fragments whose last position is in [from, to).
+func (y *Layout) Finished(from, to plan.Position) int {
+	if to >= y.Total() {
+		return y.count() - y.at(from)
+	}
+	return y.at(to) - y.at(from)
+}

@@ -224,7 +224,7 @@ func (j *Job) release(current int) {
 // maySetAside reports whether a scan that is still to run can make the job Retriable.
 func (j *Job) maySetAside() bool {
 	scansLater := func(_ int, s *pb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
-	return !j.MaxBad().None() && !j.Settings.Once && j.anyUnfinished(scansLater)
+	return !j.MaxBad().None() && !j.Consumed() && j.anyUnfinished(scansLater)
 }
 
 // reusable reports whether a stage's outputs depend only on its fragments.

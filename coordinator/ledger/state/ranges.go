@@ -229,7 +229,7 @@ func (g *Stage) join(i int) {
 	}
 	a, b := list[i].Value, list[i+1].Value
 	switch {
-	case !g.Apart && g.Aside.Overlaps(list[i].From, list[i+1].To): // a retry may undo set-aside ranges
+	case g.Aside.Overlaps(list[i].From, list[i+1].To): // a retry may undo set-aside ranges
 		return
 	case a == nil && b == nil:
 	case g.Apart:
@@ -242,6 +242,12 @@ func (g *Stage) join(i int) {
 	default:
 		list[i].Value = &pb.Output{Kind: a.Kind, Bytes: a.Bytes + b.Bytes, Records: a.Records + b.Records, Count: a.Count + b.Count, Data: append(a.Data, b.Data...)}
 	}
+	g.extend(i)
+}
+
+// extend adds the positions of the range i+1 to the range i, which keeps its output.
+func (g *Stage) extend(i int) {
+	list := g.Done.List
 	to := list[i+1].To
 	g.Done.Size += to - list[i].To // Remove subtracts it again
 	list[i].To = to
@@ -412,15 +418,31 @@ func (j *Job) pile(r plan.Range) (*Span, error) {
 	return nil, nil
 }
 
-// resultRead forgets the outputs that the client has read.
+// resultRead forgets the outputs that the client has read, unless they are retained.
 func (j *Job) resultRead(f *facts.ResultRead) error {
 	g, err := j.stage(plan.RangeOf(f.Range))
 	if err != nil {
 		return err
 	}
+	if f.Retained {
+		g.pileUp(plan.Position(f.Range.From), plan.Position(f.Range.To))
+		return nil
+	}
 	j.Read = max(j.Read, plan.Position(f.Range.To))
 	j.ReadOutputs += g.dropOutputsTo(j.Read)
 	return nil
+}
+
+// pileUp joins the small outputs in a range that the client has read, and the output before it.
+func (g *Stage) pileUp(from, to plan.Position) {
+	g.Apart = false
+	for i := g.Done.After(from - 1); i+1 < len(g.Done.List) && g.Done.List[i+1].To <= to; {
+		before := len(g.Done.List)
+		if g.join(i); len(g.Done.List) == before {
+			i++
+		}
+	}
+	g.Apart = true
 }
 
 // dropOutputsTo forgets the outputs up to a position, and returns their number.
@@ -435,7 +457,7 @@ func (g *Stage) dropOutputsTo(to plan.Position) (outputs int64) {
 		x.Value = nil
 	}
 	for len(g.Done.List) > 1 && g.Done.List[1].To <= to && g.Done.List[1].From == g.Done.List[0].To {
-		g.join(0)
+		g.extend(0)
 	}
 	return outputs
 }

@@ -29,7 +29,12 @@ type Before struct {
 // Retriable reports whether the job has dead letters that can be retried. Such a job keeps the
 // outputs of its scanning stages.
 func (j *Job) Retriable() bool {
-	return !j.Settings.Once && !j.PlanOnly && slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g.Aside.Size > 0 })
+	return !j.Consumed() && !j.PlanOnly && slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g.Aside.Size > 0 })
+}
+
+// Consumed reports whether reading deletes the job's result, which rules out a retry.
+func (j *Job) Consumed() bool {
+	return j.Settings.Once && (j.Settings.RetainBytes == 0 || j.Read > 0)
 }
 
 // CanReopen reports whether the job has ended and can be retried.

@@ -13,6 +13,8 @@ type Job struct {
 	Stats Stats
 	// Unable are the workers that can't run the job's current stage.
 	Unable []Unfit
+	// Slow are the oldest leases that take unusually long.
+	Slow []Lease
 	// Expires is when an ended job is forgotten; 0 before it has ended.
 	Expires plan.Time
 	// Skew converts the ledger's times to the wall clock's.
@@ -33,6 +35,8 @@ type Lease struct {
 	// Waits: the lease has no slot on its worker yet.
 	Waits bool
 	Read  *pb.Progress // nil before the first report
+	// SlowRecord is the record of a call that takes long, if any.
+	SlowRecord string
 }
 
 // Unfit is a worker that can't run a stage, and why.
@@ -66,6 +70,10 @@ type Stats struct {
 	Remaining plan.Duration
 	// Status is the status text of a serial stage's lease.
 	Status string
+	// Items is the progress in the user's units.
+	Items Items
+	// Retrying is the error of a batch that is being retried, if any.
+	Retrying string
 }
 
 // StatsOf counts what a job has done up to a moment.
@@ -84,6 +92,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		}
 		s.Merges += g.Merges
 		s.Counters.RecordsSkipped += g.Sum.GetRecordsSkipped()
+		s.Counters.RecordsRepeated += g.Sum.GetRecordsRepeated()
 		plan.AddCustom(s.Counters, g.Sum.GetCustom())
 	}
 	c, last := s.Counters, written(j, stages)
@@ -101,6 +110,18 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		s.BatchTime /= plan.Duration(n)
 	}
 	return s
+}
+
+// AddRunning adds the positions of a stage that running batches have processed.
+func (s *Stats) AddRunning(j *state.Job, stage int, positions float64) {
+	if positions <= 0 {
+		return
+	}
+	if g := j.Stages[stage]; stage > 1 || s.Total != g.Width { // the unit is Weight
+		positions *= float64(g.Weight) / float64(g.Width)
+	}
+	s.Done = min(s.Done+plan.Position(positions), s.Total)
+	s.Remaining = remaining(j, s)
 }
 
 // written returns the last stage that is not a commit step.

@@ -257,3 +257,16 @@ func jsonRow(schema *arrow.Schema) func(b []byte, columns []column, i int) []byt
 		return append(b, '}', '\n')
 	}
 }
+
+// Flush writes the rows that an encoder of text or of a table has gathered. It ignores other encoders.
+func Flush(e Encoder) error {
+	switch e := e.(type) {
+	case notingEncoder:
+		return Flush(e.Encoder)
+	case *rowEncoder:
+		return e.flush()
+	case *table:
+		return e.flush()
+	}
+	return nil
+}

@@ -37,6 +37,9 @@ type table struct {
 	fields      []arrow.Field
 	first, last [][]string
 	rows        int
+
+	drawn          layout // of the latest rows that were drawn; nil before the first
+	shown, omitted int    // rows, up to then
 }
 
 // NewTable makes an encoder that draws a table when it is closed. To fit the terminal it cuts long
@@ -95,32 +98,51 @@ func printable(v []byte) string {
 	return b.String()
 }
 
-// Close draws the table.
-func (t *table) Close() error {
-	if len(t.fields) == 0 {
+// flush draws the rows so far. A table that must leave out rows from its start waits for Close instead.
+func (t *table) flush() error {
+	if len(t.first) == 0 || t.drawn == nil && t.rows > t.MaxRows {
 		return nil
 	}
+	_, err := io.WriteString(t.w, strings.Join(append(t.draw(), ""), "\n"))
+	return err
+}
+
+// draw returns the lines for the rows since its last call. The first call adds the header.
+func (t *table) draw() (lines []string) {
 	var names []string
 	for _, f := range t.fields {
 		names = append(names, printable([]byte(f.Name)))
 	}
 	l := t.layout(names)
-	lines := []string{l.rule("┌", "┬", "┐"), l.row(names, false), l.rule("├", "┼", "┤")}
-	count := grouped(t.rows) + " rows"
-	if t.rows == 1 {
-		count = "1 row"
+	if t.drawn == nil {
+		lines = []string{l.rule("┌", "┬", "┐"), l.row(names, false), l.rule("├", "┼", "┤")}
 	}
 	for _, r := range t.first {
 		lines = append(lines, l.row(r, true))
 	}
-	if shown := len(t.first) + len(t.last); t.rows > shown {
+	if t.shown += len(t.first) + len(t.last); t.rows > t.shown+t.omitted {
 		lines = append(lines, l.line("│ ", " │ ", " │", func(c shownColumn) string { return runewidth.FillRight("·", c.width) }))
-		count += fmt.Sprintf(" (%d shown)", shown)
 	}
 	for _, r := range t.last {
 		lines = append(lines, l.row(r, true))
 	}
-	_, err := io.WriteString(t.w, strings.Join(append(lines, l.rule("└", "┴", "┘"), count, ""), "\n"))
+	t.drawn, t.first, t.last, t.omitted = l, nil, nil, t.rows-t.shown
+	return lines
+}
+
+// Close draws the rest of the table.
+func (t *table) Close() error {
+	if len(t.fields) == 0 {
+		return nil
+	}
+	lines, count := t.draw(), grouped(t.rows)+" rows"
+	if t.rows == 1 {
+		count = "1 row"
+	}
+	if t.omitted > 0 {
+		count += fmt.Sprintf(" (%d shown)", t.shown)
+	}
+	_, err := io.WriteString(t.w, strings.Join(append(lines, t.drawn.rule("└", "┴", "┘"), count, ""), "\n"))
 	return err
 }
 
@@ -147,6 +169,9 @@ func (t *table) layout(names []string) (l layout) {
 	for k, f := range t.fields {
 		id := f.Type.ID()
 		c := shownColumn{k, 1, arrow.IsInteger(id) || arrow.IsFloating(id) || arrow.IsDecimal(id)}
+		if i := slices.IndexFunc(t.drawn, func(d shownColumn) bool { return d.index == k }); i >= 0 {
+			c.width = t.drawn[i].width // later rows only widen a column
+		}
 		for _, r := range rows {
 			c.width = max(c.width, runewidth.StringWidth(r[k]))
 		}

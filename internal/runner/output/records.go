@@ -8,6 +8,7 @@ import (
 	"math"
 	"runtime"
 	"strings"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -22,10 +23,11 @@ const terminalRows = 40
 
 // RecordWriter combines several sequences of Arrow records into one table, file or stream.
 type RecordWriter struct {
-	format  string
-	to      *Writer
-	encoder format.Encoder // nil until the first batch provides the schema
-	schema  *arrow.Schema
+	format   string
+	to       *Writer
+	encoder  format.Encoder // nil until the first batch provides the schema
+	schema   *arrow.Schema
+	firstRow time.Time // when the first row arrived
 }
 
 // Records returns a RecordWriter that encodes records in the writer's format.
@@ -44,6 +46,9 @@ func (w *Writer) writeArrow(result *api.Result, as string) error {
 		if err := records.Write(format.ArrowRecords(stream)); err != nil && !errors.Is(err, io.EOF) {
 			return err
 		}
+		if err := records.flush(); err != nil {
+			return err
+		}
 	}
 	if records.encoder == nil { // the result has no records, but its column names are still written
 		if err := records.start(format.SchemaOf(result.Header().GetColumns())); err != nil {
@@ -51,6 +56,17 @@ func (w *Writer) writeArrow(result *api.Result, as string) error {
 		}
 	}
 	return records.Close()
+}
+
+// tableDelay is how long a table gathers rows before it draws any, so that its columns fit them.
+const tableDelay = 2 * time.Second
+
+// flush writes the rows of a finished batch, unless they go to a file that appears only at the end.
+func (w *RecordWriter) flush() error {
+	if w.to.file != nil || w.firstRow.IsZero() || w.format == Table && time.Since(w.firstRow) < tableDelay {
+		return nil
+	}
+	return format.Flush(w.encoder)
 }
 
 // Write encodes Arrow record batches. All batches must have the same columns.
@@ -64,6 +80,7 @@ func (w *RecordWriter) Write(records processor.Records) error {
 			err = checkSameColumns(w.schema, batch.Schema())
 		}
 		if err == nil && batch.NumRows() > 0 {
+			w.firstRow = cmp.Or(w.firstRow, time.Now())
 			err = w.encoder.Write(batch)
 		}
 		if err != nil {

@@ -1,0 +1,90 @@
+package ledger
+
+import (
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+)
+
+const (
+	// A batch of the user's code is slow after slowTimes its stage's mean time, and at least slowAfter.
+	// While no batch is done, it is slow after slowFirstAfter.
+	slowTimes      = 5
+	slowAfter      = 10 * time.Second
+	slowFirstAfter = time.Minute
+	// maxSlow is how many slow batches a job's view has.
+	maxSlow = 3
+	// readAhead is how many bytes a batch may have read but not processed, unless it counts calls.
+	readAhead = 1 << 20
+)
+
+// addRunning adds the progress inside the running batches to a job's view, and lists the slow ones.
+func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
+	if k.kind != plan.KindProcess || k.isSerial() {
+		return
+	}
+	var positions float64
+	var records int64
+	var slow []*lease
+	for _, span := range k.tasks.List {
+		t := span.Value
+		if v.Stats.Retrying == "" && t.spent > 0 && !t.runsOnce() {
+			v.Stats.Retrying = t.lastErr.reason
+		}
+		if t.phase != taskLeased || t.kind != plan.KindProcess {
+			continue
+		}
+		positions, records = positions+l.positionsRead(t.lease), records+t.lease.read.GetRecords()
+		if t.lease.isSlow(at) {
+			slow = append(slow, t.lease)
+		}
+	}
+	v.Slow = l.viewLeases(slow, maxSlow, at)
+	v.Stats.AddRunning(v.Job, k.stage, positions)
+	switch items := &v.Stats.Items; {
+	case k.plan.Calls != nil && !k.scans(): // its records are not the input's
+		*items = why.Items{Unit: api.UnitRecord, Done: k.durable.Sum.GetRecordsIn() + records}
+		if k.durable.Width > 1 && !k.partitioned() {
+			items.Total = int64(k.durable.Width)
+		}
+	case !k.scans():
+	case items.Unit != api.UnitFile || k.plan.Calls != nil && v.RecordsAreFiles():
+		items.Done += records
+	}
+}
+
+// positionsRead estimates how many positions a lease has processed.
+func (l *Ledger) positionsRead(x *lease) float64 {
+	t, bytes := x.task, x.read.GetBytes()
+	width := float64(t.to - t.from)
+	switch calls := t.work.plan.Calls; {
+	case calls == nil:
+		bytes -= readAhead
+	case calls.Positions == 1:
+		return min(float64(x.read.GetRecords()), width-1)
+	}
+	if size := l.bytesOf(t); bytes > 0 && size > 0 {
+		return min(width*float64(bytes)/float64(size), width-1)
+	}
+	return 0
+}
+
+// isSlow reports whether a lease of the user's code takes unusually long.
+func (x *lease) isSlow(at plan.Time) bool {
+	k, limit := x.task.work, slowFirstAfter
+	if g := k.durable; g.Batches > 0 {
+		limit = max(slowAfter, slowTimes*g.Elapsed/plan.Duration(g.Batches))
+	}
+	return x.started && at.Sub(x.began) > limit && k.runsUsersCode()
+}
+
+// showProgress notifies the watchers of a lease's job, if a report changes what they see.
+func (l *Ledger) showProgress(x *lease, p *pb.Progress) {
+	x.slowRecord = api.Clip(p.GetSlowRecord(), api.MaxProgressBytes)
+	if k := x.task.work; !k.isSerial() && (!sameProgress(p, x.read) || x.isSlow(l.now)) {
+		l.notifyJob(k.job.ID)
+	}
+}

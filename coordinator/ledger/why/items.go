@@ -1,0 +1,73 @@
+package why
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
+)
+
+// Items is a job's progress in files, runs or records. Total is 0 if it is unknown.
+type Items struct {
+	Unit        string
+	Done, Total int64
+}
+
+// CountItems counts the input of a job's finished batches. The layout is that of the first stage, or
+// nil unless that stage is running.
+func (v *Job) CountItems(layout *cut.Layout) Items {
+	items := Items{Unit: api.UnitRecord, Done: v.Stats.Counters.RecordsIn}
+	if v.Plan == nil || v.Plan.Stages[0].Scan != nil || v.Plan.Stages[0].Cut.GetSerial() {
+		return items
+	}
+	s, g := v.Plan.Stages[0], v.Stages[1]
+	runsEach := len(s.Steps) > 0 && s.Steps[0].GetCommand().GetEach()
+	runsProgram := slices.ContainsFunc(s.Steps, func(step *pb.Step) bool { return step.GetCommand() != nil })
+	switch {
+	case v.RecordsAreFiles():
+		items.Unit, items.Total = api.UnitFile, int64(v.Fragments)
+	case runsProgram && s.Cut.GetWholeFiles() && !runsEach:
+		items = Items{api.UnitFile, v.filesDone(layout), int64(v.Fragments)}
+	case runsEach:
+		items.Unit, items.Total = api.UnitRun, v.records()
+	default:
+		items.Total = v.records()
+	}
+	if g.Complete() { // a query may have needed only a part of the input
+		items.Total = items.Done
+	}
+	return items
+}
+
+// RecordsAreFiles reports whether each file of the input is one record.
+func (v *Job) RecordsAreFiles() bool { return v.Plan.GetFormat() == pb.Format_FORMAT_FILES }
+
+// filesDone counts the finished files of a first stage whose batches are whole files.
+func (v *Job) filesDone(layout *cut.Layout) (n int64) {
+	s, g := v.Plan.Stages[0], v.Stages[1]
+	switch {
+	case g.Complete() && s.PrefixLimit == nil:
+		return int64(v.Fragments)
+	case layout == nil: // an ended job has no layout, so this is an estimate
+		return min(g.Batches*int64(max(s.Cut.GetMaxFiles(), 1)), int64(v.Fragments))
+	}
+	for _, x := range g.Done.List {
+		n += int64(layout.Finished(x.From, x.To))
+	}
+	return n
+}
+
+// records returns the number of records in the input, or 0 if the plan doesn't have it.
+func (v *Job) records() (n int64) {
+	if len(v.Plan.Fragments) != v.Fragments {
+		return 0
+	}
+	for _, f := range v.Plan.Fragments {
+		if f.Records < 0 {
+			return 0
+		}
+		n += f.Records
+	}
+	return n
+}

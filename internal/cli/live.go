@@ -1,0 +1,89 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
+)
+
+const (
+	// recentBytes is how much of the programs' latest output counts as still visible.
+	recentBytes = 8 << 10
+	// repeatedLines is how many lines of that output the job's error repeats.
+	repeatedLines = 3
+	// slowEvery is the least time between two notes about slow batches.
+	slowEvery = 30 * time.Second
+)
+
+// liveText remembers what a reporter has printed while the job ran.
+type liveText struct {
+	recent   []byte // the end of the programs' output
+	retried  bool   // the first error was shown
+	slowAt   time.Time
+	slowSeen map[uint32]bool // by batch number
+}
+
+// showsProgramOutput reports whether to print the programs' standard error. On a cluster, `millrace logs`
+// does that.
+func (r *reporter) showsProgramOutput() bool { return r.conn == nil && r.showsLiveText() }
+
+func (r *reporter) showsLiveText() bool { return !r.options.quiet && !r.app.json }
+
+// showProgramOutput prints whole lines above the progress bar.
+func (r *reporter) showProgramOutput(text string) {
+	if !r.showsProgramOutput() {
+		return
+	}
+	if !strings.HasSuffix(text, "\n") {
+		text += "\n"
+	}
+	_, _ = io.WriteString(r.bar, text) // there is no other place to report an error
+	r.live.recent = append(r.live.recent, text...)
+	r.live.recent = r.live.recent[max(len(r.live.recent)-recentBytes, 0):]
+}
+
+// showTrouble prints the first error of a batch, and the batches that take unusually long.
+func (r *reporter) showTrouble(stats *pb.JobStats) {
+	l := &r.live
+	if !r.showsLiveText() {
+		return
+	}
+	if stats.GetRetrying() != "" && !l.retried {
+		l.retried = true
+		first, _, _ := strings.Cut(stats.GetRetrying(), "\n")
+		fmt.Fprintf(r.bar, "millrace: retrying after an error: %s\n", view.Plain(first))
+	}
+	if time.Since(l.slowAt) < slowEvery {
+		return
+	}
+	seen := map[uint32]bool{}
+	for _, batch := range stats.GetSlow() {
+		if seen[batch.GetBatch()] = true; !l.slowSeen[batch.GetBatch()] {
+			l.slowAt = time.Now()
+			fmt.Fprintf(r.bar, "millrace: slow: %s\n", view.SlowBatch(batch))
+		}
+	}
+	l.slowSeen = seen
+}
+
+// withoutShown cuts a failure's detail to its last lines, if the user has just seen all of it.
+func (l *liveText) withoutShown(f *pb.Failure) *pb.Failure {
+	lines, recent := strings.Split(strings.TrimSpace(f.GetDetail()), "\n"), string(l.recent)
+	if len(lines) <= repeatedLines {
+		return f
+	}
+	for _, line := range lines {
+		if !strings.Contains(recent, line) {
+			return f
+		}
+	}
+	f = proto.CloneOf(f)
+	f.Detail = "…\n" + strings.Join(lines[len(lines)-repeatedLines:], "\n")
+	return f
+}

@@ -1,0 +1,84 @@
+//go:build unix
+
+package cli
+
+import (
+	"bufio"
+	"fmt"
+	"io"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// wantWhileRunning waits for texts from a run whose job ends only when the file "seen" exists.
+func (w *world) wantWhileRunning(args []string, texts ...string) {
+	cmd := w.command(args...)
+	pipe, _ := cmd.StdoutPipe()
+	cmd.Stderr = cmd.Stdout
+	if err := cmd.Start(); err != nil {
+		w.Fatal(err)
+	}
+	lines, all := bufio.NewScanner(pipe), ""
+	for _, text := range texts {
+		for !strings.Contains(all, text) {
+			if !lines.Scan() {
+				w.Fatalf("%q is not in:\n%s", text, all)
+			}
+			all += lines.Text() + "\n"
+		}
+	}
+	w.write("seen", "")
+	rest, _ := io.ReadAll(pipe)
+	if err := cmd.Wait(); err != nil {
+		w.Errorf("%v: %s", err, rest)
+	}
+}
+
+func TestRunShowsErrorsAtOnce(t *testing.T) {
+	const program = `test -e tried || { touch tried; echo oh"" no >&2; exit 3; }; until test -e seen; do sleep 0.01; done`
+	newWorld(t, twoFiles).wantWhileRunning([]string{"run", "--shell", "--command", program, "1.txt"}, "oh no\n", "retrying after an error", "status 3")
+}
+
+func TestRunShowsPrintsAndRowsAtOnce(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil || !duckdb.Built {
+		t.Skip("needs Python and SQL")
+	}
+	w := newWorld(t, map[string]string{"n.txt": "a\nb\n", "f.py": `import os, time
+def f(x):
+    print("hello", x)
+    while x == "b" and not os.path.exists("seen"): time.sleep(0.01)
+    return "row " + x
+`})
+	w.wantWhileRunning([]string{"run", "--batch-records", "1", "--columns", "line VARCHAR", "--python", "f.py:f", "n.txt"}, "hello b\n", "row a\n")
+}
+
+func TestTheErrorRepeatsLittleOfTheOutput(t *testing.T) {
+	w := newWorld(t, twoFiles)
+	got := w.run("", "run", "--retries", "0", "--shell", "--command", "seq -f line%g 9 >&2; exit 3", "1.txt")
+	if strings.Count(got.stderr, "line1") != 1 || strings.Count(got.stderr, "line9") != 2 {
+		t.Error(got.stderr)
+	}
+}
+
+// Each program waits until all have started.
+func TestRunMakesTheSlotsForItsConcurrency(t *testing.T) {
+	w := newWorld(t, nil)
+	for i := range 6 {
+		w.write(fmt.Sprint(i, ".txt"), "a\n")
+	}
+	cmd := w.command("run", "-j", "6", "--shell", "--command", `echo >>ran; until [ $(wc -l <ran) = 6 ]; do sleep 0.01; done`, "?.txt")
+	cmd.Env = append(cmd.Env, "GOMAXPROCS=2")
+	w.want(w.finish(cmd), 0, "", "6 files")
+	w.want(w.run("", "run", "-j", "6", "--slots", "2", "--command", "true", "?.txt"), 0, "", "--slots allows only 2")
+}
+
+func TestSubmitUploadsAModel(t *testing.T) {
+	c := newWorld(t, map[string]string{"1.txt": "a\n", "model/weights": "42\n"}).cluster()
+	c.worker("w1")
+	args := []string{"submit", "--wait", "--retries", "0", "--shell", "--command", "cat model/weights", "1.txt"}
+	c.want(c.ask(append(args, "--upload")...), 1, "", "--upload-file PATH")
+	c.want(c.ask(append(args, "--upload-file", "model")...), 0, "42\n")
+}

@@ -1,0 +1,167 @@
+package runner
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// The values of Local.IfChanged. Without one, a run refuses to continue after a change.
+const (
+	// Keep keeps the finished batches, and runs the rest with the new code.
+	Keep = "keep"
+	// Restart discards the finished batches.
+	Restart = "restart"
+)
+
+// fingerprint describes the code and the input that a job's finished batches depend on.
+type fingerprint struct {
+	Code  map[string]string // the version of each file
+	Input string            // the hash of the files' names, sizes and times
+}
+
+func fingerprintOf(ctx context.Context, spec *pb.JobSpec) fingerprint {
+	f := fingerprint{Code: map[string]string{}}
+	for _, stage := range api.Stages(spec) {
+		for _, path := range codeFiles(stage) {
+			f.Code[path] = fileVersion(path)
+		}
+	}
+	for function, text := range modulesOf(spec) {
+		path, _, _ := api.SplitPython(function)
+		f.Code[path] = hashOf([]byte(text))
+	}
+	hash := sha256.New()
+	for _, file := range inputFiles(ctx, spec) {
+		fmt.Fprintln(hash, file.GetSizeBytes(), file.GetModifiedUnixNanos(), file.GetPath())
+	}
+	f.Input = fmt.Sprintf("%x", hash.Sum(nil))
+	return f
+}
+
+// inputFiles lists the files of a job's input and tables. It ignores errors, which the job reports.
+func inputFiles(ctx context.Context, spec *pb.JobSpec) (files []*pb.Fragment) {
+	if len(spec.GetSource().GetFiles()) > 0 {
+		files, _ = source.List(ctx, spec.GetSource(), source.Options{})
+	}
+	for _, table := range catalog.Tables(ctx, spec) {
+		more, _ := source.List(ctx, table.GetSource(), source.Options{})
+		files = append(files, more...)
+	}
+	return files
+}
+
+func hashOf(data []byte) string { return fmt.Sprintf("%x", sha256.Sum256(data)) }
+
+// scriptExtensions mark source code. Other files that a command names may be its output.
+var scriptExtensions = strings.Fields(".py .so .sh .bash .zsh .awk .sed .jq .pl .rb .js .mjs .ts .r .jl .lua .php .jar .go .sql")
+
+// codeFiles returns the programs, scripts and local Python modules that a stage runs.
+func codeFiles(stage *pb.Stage) (files []string) {
+	if self, err := os.Executable(); err == nil && stage.GetFunction() != "" {
+		return []string{self}
+	}
+	words := commandWords(stage)
+	if path, _, ok := api.SplitPython(stage.GetPython()); ok {
+		words = []string{path}
+	}
+	folders := append(filepath.SplitList(os.Getenv("PYTHONPATH")), ".")
+	for _, word := range words {
+		if program, err := exec.LookPath(word); err == nil {
+			files = append(files, program)
+		}
+		for _, path := range append(localImports(word, folders...), word) {
+			if slices.Contains(scriptExtensions, strings.ToLower(filepath.Ext(path))) {
+				files = append(files, path)
+			}
+		}
+	}
+	return files
+}
+
+// maxHashedBytes is the size of the largest file of code that is compared by its content.
+const maxHashedBytes = 4 << 20
+
+// fileVersion returns a text that changes with a file. It is empty if there is no such file.
+func fileVersion(path string) string {
+	info, err := os.Stat(path)
+	if err != nil || !info.Mode().IsRegular() {
+		return ""
+	}
+	if info.Size() <= maxHashedBytes {
+		if sum, err := hashFile(path); err == nil {
+			return fmt.Sprintf("%x", sum)
+		}
+	}
+	return fmt.Sprint(info.Size(), info.ModTime().UnixNano())
+}
+
+// modulesOf returns the source code of a job's Python functions, by FILE.py:FUNCTION.
+func modulesOf(spec *pb.JobSpec) map[string]string {
+	modules := map[string]string{}
+	for _, stage := range api.Stages(spec) {
+		if stage.GetPython() != "" {
+			modules[stage.GetPython()] = stage.GetPythonOptions().GetModule()
+		}
+	}
+	return modules
+}
+
+// withoutCode returns a copy of a spec without its Python source code. The copy only says whether each
+// function shares a process, because the plan depends on that.
+func withoutCode(spec *pb.JobSpec) *pb.JobSpec {
+	spec = proto.CloneOf(spec)
+	for _, stage := range api.Stages(spec) {
+		if o := stage.GetPythonOptions(); o != nil {
+			o.Threads, o.Module = api.SharesProcess(stage.GetPython(), o), ""
+		}
+	}
+	return spec
+}
+
+// checkChanges applies Local.IfChanged to the changes since an earlier run. It reports whether the job
+// must start again.
+func (r *run) checkChanges(before, now fingerprint, ifChanged string) (restart bool, err error) {
+	code := slices.DeleteFunc(slices.Sorted(maps.Keys(before.Code)), func(path string) bool { return before.Code[path] == now.Code[path] })
+	changed := code
+	if before.Input != now.Input {
+		changed = append(changed, "the input")
+	}
+	switch {
+	case len(changed) == 0:
+		return false, nil
+	case ifChanged == Restart:
+		r.notef("starting anew: %s", haveChanged(changed))
+		return true, nil
+	case ifChanged != Keep:
+		return false, invalid("%s since the earlier run: add --if-changed keep to keep its finished batches, or --if-changed restart to discard them", haveChanged(changed))
+	}
+	if len(code) > 0 {
+		r.notef("%s: finished batches keep their results, and the new code runs the rest", haveChanged(code))
+	}
+	if r.editedInput = before.Input != now.Input; r.editedInput {
+		r.notef("the input has changed: new files and changes to finished records are ignored, and the rest is read as it is now")
+	}
+	return false, nil
+}
+
+func haveChanged(names []string) string {
+	const maxListBytes = 300
+	if len(names) == 1 {
+		return names[0] + " has changed"
+	}
+	return api.Clip(strings.Join(names[:len(names)-1], ", "), maxListBytes) + " and " + names[len(names)-1] + " have changed"
+}

@@ -168,6 +168,12 @@ func (h *harness) run(line string) []string {
 		h.printWorkers()
 	case "wanted":
 		h.output = append(h.output, fmt.Sprintf("%d slots", h.l.Wanted(h.at)))
+	case "progress":
+		v, _ := h.l.Job(h.job(a), h.at)
+		h.output = append(h.output, fmt.Sprintf("%d of %d positions, %d %ss", v.Stats.Done, v.Stats.Total, v.Stats.Items.Done, v.Stats.Items.Unit))
+		for _, x := range v.Slow {
+			h.output = append(h.output, fmt.Sprintf("batch %d is slow at %q", x.Batch, x.SlowRecord))
+		}
 	case "remaining":
 		v, _ := h.l.Job(h.job(a), h.at)
 		h.output = append(h.output, v.Stats.Remaining.String())
@@ -329,7 +335,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "beat":
 		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed}
 		for _, name := range a.list("runs") {
-			e.Progress = append(e.Progress, &pb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"]})
+			e.Progress = append(e.Progress, &pb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"]})
 		}
 		return e
 	case "silent":
@@ -368,7 +374,7 @@ func (h *harness) submitted(a args) ledger.Event {
 			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
 			Labels: labels(a.list("labels")), Requires: a.list("requires"),
-			User: a.named["user"], Once: a.has("once"), Speculate: speculate(a.has("race"), a.has("no-race")), KeepFor: plan.Limit(a.time("for")),
+			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("race"), a.has("no-race")), KeepFor: plan.Limit(a.time("for")),
 			Limits: &pb.Limits{
 				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
 				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: a.named["rate"],

@@ -58,7 +58,7 @@ def f(x):
 func TestTheErrorRepeatsLittleOfTheOutput(t *testing.T) {
 	w := newWorld(t, twoFiles)
 	got := w.run("", "run", "--retries", "0", "--shell", "--command", "seq -f line%g 9 >&2; exit 3", "1.txt")
-	if strings.Count(got.stderr, "line1") != 1 || strings.Count(got.stderr, "line9") != 2 {
+	if strings.Count(got.stderr, "line1") != 1 || strings.Count(got.stderr, "line8") != 2 {
 		t.Error(got.stderr)
 	}
 }
@@ -76,9 +76,9 @@ func TestRunMakesTheSlotsForItsConcurrency(t *testing.T) {
 }
 
 func TestSubmitUploadsAModel(t *testing.T) {
-	c := newWorld(t, map[string]string{"1.txt": "a\n", "model/weights": "42\n"}).cluster()
+	c := newWorld(t, map[string]string{"1.txt": "a\n", "model/weights": "42\n", "s.sh": "cat model/weights\n"}).cluster()
 	c.worker("w1")
-	args := []string{"submit", "--wait", "--retries", "0", "--shell", "--command", "cat model/weights", "1.txt"}
+	args := []string{"submit", "--wait", "--retries", "0", "--shell", "--command", "sh ./s.sh", "1.txt"}
 	c.want(c.ask(append(args, "--upload")...), 1, "", "--upload-file PATH")
 	c.want(c.ask(append(args, "--upload-file", "model")...), 0, "42\n")
 }

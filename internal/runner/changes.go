@@ -135,7 +135,10 @@ func withoutCode(spec *pb.JobSpec) *pb.JobSpec {
 // checkChanges applies Local.IfChanged to the changes since an earlier run. It reports whether the job
 // must start again.
 func (r *run) checkChanges(before, now fingerprint, ifChanged string) (restart bool, err error) {
-	code := slices.DeleteFunc(slices.Sorted(maps.Keys(before.Code)), func(path string) bool { return before.Code[path] == now.Code[path] })
+	code := slices.DeleteFunc(slices.Sorted(maps.Keys(before.Code)), func(path string) bool {
+		version, stillUsed := now.Code[path]
+		return !stillUsed || version == before.Code[path]
+	})
 	changed := code
 	if before.Input != now.Input {
 		changed = append(changed, "the input")
@@ -153,7 +156,7 @@ func (r *run) checkChanges(before, now fingerprint, ifChanged string) (restart b
 		r.notef("%s: finished batches keep their results, and the new code runs the rest", haveChanged(code))
 	}
 	if r.editedInput = before.Input != now.Input; r.editedInput {
-		r.notef("the input has changed: new files and changes to finished records are ignored, and the rest is read as it is now")
+		r.notef("the input has changed: new files and changes to finished records are ignored, and the rest is read as it is now; added or removed lines would shift it")
 	}
 	return false, nil
 }

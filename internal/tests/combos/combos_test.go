@@ -36,6 +36,7 @@ func TestMain(m *testing.M) {
 	if os.Getenv(actAsMillrace) != "" {
 		cli.Main(Functions()...)
 	}
+	os.Setenv("XDG_STATE_HOME", os.DevNull) // no run is saved, and the user's saved runs stay
 	os.Exit(m.Run())
 }
 

@@ -135,3 +135,11 @@ func TestContinueAfterAChange(t *testing.T) {
 		}
 	}
 }
+
+func TestContinueRepeatsOnlyFailedRuns(t *testing.T) {
+	w := newWorld(t, nil)
+	first := w.run("", saving("-j", "1", "--shell", "--command", "echo {} >>ran; test {} != 2 -o -e fixed", ":::", "1", "2", "3")...)
+	w.write("fixed", "")
+	w.want(w.run("", w.continuing(first, "-j", "2")...), 0, "", ": 3 runs")
+	w.wantText("ran", "1\n2\n3\n2\n")
+}

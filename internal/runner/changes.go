@@ -156,7 +156,7 @@ func (r *run) checkChanges(before, now fingerprint, ifChanged string) (restart b
 		r.notef("%s: finished batches keep their results, and the new code runs the rest", haveChanged(code))
 	}
 	if r.editedInput = before.Input != now.Input; r.editedInput {
-		r.notef("the input has changed: new files and changes to finished records are ignored, and the rest is read as it is now; added or removed lines would shift it")
+		r.notef("the input has changed: new files and changes to finished records are ignored; lines that were added or removed shift the rest of their file")
 	}
 	return false, nil
 }

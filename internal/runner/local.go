@@ -119,7 +119,7 @@ func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err 
 		defer func() { err = cmp.Or(err, stored.close()) }()
 		config.Store = stored.folder
 		if r.spec.GetFollow() == nil { // a stream with new code becomes a new job
-			config.Modules, config.ReadsEdited = modulesOf(r.spec), r.editedInput
+			config.Modules, config.ReadsEdited = modulesOf(r.spec), r.editedInput && local.IfChanged == Keep
 		}
 	}
 	if r.spec.GetFollow() != nil {

@@ -120,3 +120,18 @@ func cellsOf(line string) int {
 	}
 	return n
 }
+
+func TestAFlushedTableShowsEachRowOnce(t *testing.T) {
+	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
+	var got strings.Builder
+	e := NewTable(&got, schema, TableOptions{}).(*table)
+	for _, cell := range []string{"10", "2"} {
+		e.first, e.rows = append(e.first, []string{cell}), e.rows+1
+		if err := Flush(e); err != nil || !strings.HasSuffix(got.String(), cell+" │\n") {
+			t.Fatalf("%v:\n%s", err, &got)
+		}
+	}
+	if err := e.Close(); err != nil || got.String() != "┌────┐\n│ n  │\n├────┤\n│ 10 │\n│  2 │\n└────┘\n2 rows\n" {
+		t.Errorf("%v:\n%s", err, &got)
+	}
+}

@@ -145,6 +145,22 @@ func (b *builder) leaveSharedCalls() {
 	}
 }
 
+// batchesPerThread is how many batches with a query may share a core of one machine.
+const batchesPerThread = 4
+
+// leaveCrowdedStage begins a new stage for a query, if the job's concurrency runs far more batches of
+// the user's code on this machine than it has cores. Each would need its own instance of DuckDB.
+func (b *builder) leaveCrowdedStage() {
+	crowded := b.deps.FleetSlots == 0 && int(b.spec.GetLimits().GetConcurrency()) > batchesPerThread*max(b.deps.Threads, 1)
+	isProgram := func(s *pb.Step) bool { return s.GetCommand() != nil }
+	usersCode := b.current.GetCalls() != nil || slices.ContainsFunc(b.current.GetSteps(), isProgram)
+	keepsBatches := b.isOneBatch() || b.spec.GetSink().GetFiles().GetName() != "" || b.spec.GetFollow() != nil
+	if crowded && usersCode && !keepsBatches && len(b.flow.columns) > 0 {
+		b.begin(b.partitioned(b.forwarded()), b.flow)
+		b.spreadAnswer = true
+	}
+}
+
 // mayEndEarly reports whether a stage can end when it has enough records. A stage over partitions can't.
 func mayEndEarly(stage *pb.StagePlan) bool {
 	return stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE || stage.GetInput() == pb.StageInput_STAGE_INPUT_RECORDS

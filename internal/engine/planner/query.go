@@ -70,6 +70,7 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 	}
 	if d.PrefixLimit == nil && !d.PerMicroBatch {
 		b.leaveSharedCalls()
+		b.leaveCrowdedStage()
 	}
 	tables := b.relations(d)
 	stages, reason, err := b.spread(ctx, d, tables)

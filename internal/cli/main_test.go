@@ -39,6 +39,7 @@ func TestMain(m *testing.M) {
 				}
 				select {}
 			}),
+			worker.Map("moody", moody),
 			worker.Batch("zipped", zipped),
 			worker.Map("panics", func(string, func(string)) error { panic("oh no") }),
 		)

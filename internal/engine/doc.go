@@ -53,6 +53,8 @@
 //   - How many rows does DuckDB expect of a batch? batchRows in processors/sql/estimate.go.
 //   - What does a stage of a job file read? newGraph in planner/graph.go.
 //   - Does an iteration run another round? RoundEnd in planner/rounds.go.
+//   - Does a function get a stage of its own? prepareCalls in planner/calls.go.
+//   - What happens after a failed call? Pause and GiveUp in processor/calls.go.
 //   - Does a plan match its job? Verify in planner/verify.go.
 //   - How are lines sorted for reducers, and records for partitioned files? sortBy in planner/sort.go.
 //   - In which type does a value leave DuckDB, and in which does a file store it? ExportedType in

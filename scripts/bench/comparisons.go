@@ -45,6 +45,14 @@ var otherComparisons = []comparison{
 		{name: "Millrace", command: checksummed("functions", "run --quiet --function sha")},
 		{name: "plain Go", wanted: 0.95, command: checksummed("baseline", "sha")},
 	}},
+	{"runs", "2,000 runs of true", func(b *bench) (string, error) { return b.numberFile(2000) }, []contender{
+		{name: "Millrace", command: func(b *bench, files string) *exec.Cmd {
+			return exec.Command(b.program("millrace"), "run", "--quiet", "--each-line", "--command", "true {}", files)
+		}},
+		{name: "parallel", wanted: 3, probe: []string{"parallel", "--version"}, install: "install GNU parallel", command: func(_ *bench, files string) *exec.Cmd {
+			return exec.Command("sh", "-c", `parallel true :::: "$0"/*`, filepath.Dir(files))
+		}},
+	}},
 	{"wc", "a program for each of 200 files", (*bench).smallTexts, []contender{
 		{name: "Millrace", command: func(b *bench, files string) *exec.Cmd {
 			return exec.Command(b.program("millrace"), "run", "--quiet", "--command", "wc -w", files)

@@ -148,7 +148,11 @@ func show(p *pb.Plan) string {
 		fmt.Fprintf(&b, "  delimiter %q quote %q escape %q header %v\n", c.GetDelimiter(), c.GetQuote(), c.GetEscape(), c.GetHeader())
 	}
 	for _, f := range p.GetFragments() {
-		fmt.Fprintf(&b, "  %s %d %s%s", f.GetPath(), f.GetExtent(), strings.ToLower(strings.TrimPrefix(f.GetUnit().String(), "UNIT_")), flagText(f.GetWhole(), " whole"))
+		unit := strings.ToLower(strings.TrimPrefix(f.GetUnit().String(), "UNIT_"))
+		if f.GetNumbered() {
+			unit = "numbered records"
+		}
+		fmt.Fprintf(&b, "  %s %d %s%s", f.GetPath(), f.GetExtent(), unit, flagText(f.GetWhole(), " whole"))
 		if n := len(f.GetCuts()); n > 0 {
 			fmt.Fprintf(&b, ", %d cuts at %v", n, f.GetCuts()[:min(n, 4)])
 		}
@@ -176,6 +180,9 @@ func showStage(b *strings.Builder, s *pb.StagePlan) {
 	}
 	if s.GetCombine() != nil {
 		fmt.Fprintf(b, "  combine: %s\n", stepText(s.GetCombine()))
+	}
+	if c := s.GetCalls(); c != nil {
+		fmt.Fprintf(b, "  calls: step %d%s\n", c.GetStep(), flagText(c.GetMayStop(), ", may stop"))
 	}
 	if s.PrefixLimit != nil {
 		fmt.Fprintf(b, "  ends after: %d records\n", s.GetPrefixLimit())

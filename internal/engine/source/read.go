@@ -115,11 +115,9 @@ func splitBytes(s *pb.Split) int64 {
 	switch {
 	case f.GetUnit() == pb.Unit_UNIT_RECORDS:
 		return 8 * n
-	case f.GetNumbered(): // the splits of a file add up to its size
+	case (f.GetNumbered() || f.GetUnit() == pb.Unit_UNIT_ROWS) && f.GetExtent() > 0: // the splits of a file add up to its size
 		before := func(at int64) int64 { return int64(float64(f.GetSizeBytes()) * (float64(at) / float64(f.GetExtent()))) }
 		return before(s.GetTo()) - before(s.GetFrom())
-	case f.GetUnit() == pb.Unit_UNIT_ROWS && f.GetExtent() > 0:
-		return int64(float64(f.GetSizeBytes()) * float64(n) / float64(f.GetExtent()))
 	}
 	return min(n, f.GetSizeBytes())
 }

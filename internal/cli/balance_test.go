@@ -1,0 +1,246 @@
+package cli
+
+import (
+	"bytes"
+	"compress/gzip"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// The functions of these tests take the number out of their record, log the call, and emit the number.
+// Then they fail: always for some numbers, and once for others.
+func alwaysFails(n int) bool { return n%331 == 0 || n == 500 || n == 501 }
+func failsOnce(n int) bool   { return n%250 == 7 }
+
+const moodyModule = `import os, re
+here, seen = os.path.dirname(os.path.abspath(__file__)), set()
+log = os.open(here + "/calls", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+def each(record):
+    n = int(re.search(r"\d+", str(record)).group())
+    os.write(log, b"%d\n" % n)
+    yield str(n)
+    if os.path.exists(here + "/fixed"):
+        return
+    if n % 331 == 0 or n in (500, 501) or n % 250 == 7 and n not in seen:
+        seen.add(n)
+        raise OSError("no")
+async def waits(record):
+    return list(each(record))
+`
+
+var (
+	firstNumber = regexp.MustCompile(`\d+`)
+	seenByMoody sync.Map
+)
+
+func moody(record string, emit func(string)) error {
+	n, _ := strconv.Atoi(firstNumber.FindString(record))
+	log, err := os.OpenFile("calls", os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	fmt.Fprintln(log, n)
+	emit(strconv.Itoa(n))
+	if _, seen := seenByMoody.LoadOrStore(n, true); alwaysFails(n) || failsOnce(n) && !seen {
+		return errors.New("no")
+	}
+	return nil
+}
+
+// formatEach formats the numbers [from, to).
+func formatEach(format string, from, to int) string {
+	var b strings.Builder
+	for n := from; n < to; n++ {
+		fmt.Fprintf(&b, format, n)
+	}
+	return b.String()
+}
+
+func gzipAt(level int, text string) string {
+	var b bytes.Buffer
+	z, _ := gzip.NewWriterLevel(&b, level)
+	z.Write([]byte(text))
+	z.Close()
+	return b.String()
+}
+
+// moodyWorld has the module, the job, and the files.
+func moodyWorld(t *testing.T, job string, files map[string]string) *world {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip("the test needs Python")
+	}
+	all := map[string]string{"moody.py": moodyModule, "job.yaml": job}
+	for name, text := range files {
+		all[name] = text
+	}
+	return newWorld(t, all)
+}
+
+// loggedCalls counts the calls by their record's number.
+func (w *world) loggedCalls() map[int]int {
+	text, _ := os.ReadFile(filepath.Join(w.dir, "calls"))
+	calls := map[int]int{}
+	for line := range strings.FieldsSeq(string(text)) {
+		n, _ := strconv.Atoi(line)
+		calls[n]++
+	}
+	return calls
+}
+
+// Whatever the source, a failed call costs no other call, and every record is counted once.
+func TestOnlyFailedCallsAreRepeated(t *testing.T) {
+	t.Parallel()
+	const records = 1000
+	lines, long := formatEach("%d\n", 0, records), formatEach("%d"+strings.Repeat("x", 5000)+"\n", 0, records)
+	csv := "n,text\n" + formatEach("%d,\"two\nlines\"\r\n", 0, records)
+	for name, source := range map[string]struct {
+		files      map[string]string
+		convert    string // the file that is made of a.csv
+		before     string // a query
+		unreadable int64  // only for Python
+		long       bool
+	}{
+		"lines":       {files: map[string]string{"in.txt": lines}},
+		"files":       {files: map[string]string{"in1.txt": formatEach("%d\n", 0, 501), "in2.txt": "", "in3.txt": strings.TrimSpace(formatEach("%d\n", 501, records))}},
+		"compressed":  {files: map[string]string{"in.txt.gz": gzipAt(gzip.BestSpeed, lines)}},
+		"large":       {files: map[string]string{"in.txt": long}, long: true},
+		"estimated":   {files: map[string]string{"in.txt.gz": gzipAt(gzip.NoCompression, long)}, long: true},
+		"csv":         {files: map[string]string{"in.csv": csv}, long: true},
+		"broken csv":  {files: map[string]string{"in.csv": strings.NewReplacer("\n500,", "\n\na,b,c\n500,", "\n503,", "\na,b,c\n503,").Replace(csv)}, unreadable: 2},
+		"broken text": {files: map[string]string{"in.txt": strings.Replace(lines, "\n332\n", "\n332\n\xff\n", 1)}, unreadable: 1, long: true},
+		"document":    {files: map[string]string{"in.json": "[\n" + formatEach(`{"n": %d},`, 0, records-1) + `{"n": 999}]`}, long: true},
+		"parquet":     {files: map[string]string{"a.csv": csv}, convert: "in.parquet", long: true},
+		"arrow":       {files: map[string]string{"a.csv": csv}, convert: "in.arrow", long: true},
+		"sorted":      {files: map[string]string{"in.txt": lines}, before: "SELECT DISTINCT line::INT AS n FROM input ORDER BY n"},
+	} {
+		for _, stage := range []string{"function: moody", "python: moody.py:each", "python: moody.py:waits"} {
+			if source.unreadable > 0 && stage == "function: moody" {
+				continue
+			}
+			t.Run(name+"/"+stage, func(t *testing.T) {
+				if source.long {
+					longtest.Skip(t)
+				}
+				job := "source: {files: ['in*']}\nstages:\n"
+				if source.before != "" {
+					job += "- sql: " + source.before + "\n"
+				}
+				if source.before != "" || source.convert != "" {
+					needSQL(t)
+				}
+				w := moodyWorld(t, job+"- "+stage+"\n", source.files)
+				if source.convert != "" {
+					w.want(w.run("", "run", "-q", "FROM 'a.csv'", "-o", source.convert), 0, "")
+				}
+				got := w.run("", "run", "job.yaml", "--slots", "3", "--retries", "1", "--max-bad", "20", "--stats", "stats.json")
+				want, bad, repeated, calls := "", source.unreadable, int64(0), w.loggedCalls()
+				for n := range records {
+					times := 1
+					if alwaysFails(n) || failsOnce(n) {
+						times, repeated = 2, repeated+1
+					}
+					if alwaysFails(n) {
+						bad++
+					} else {
+						want += fmt.Sprintln(n)
+					}
+					if calls[n] != times {
+						t.Fatalf("record %d had %d calls, want %d\n%s", n, calls[n], times, got.stderr)
+					}
+				}
+				got.stdout = strings.TrimPrefix(got.stdout, "line\n")
+				w.want(got, 1, want)
+				stats, _ := os.ReadFile(filepath.Join(w.dir, "stats.json"))
+				summary := &pb.Summary{}
+				(&cluster{world: w}).decode(string(stats), summary)
+				c := summary.GetJob().GetStats().GetCounters()
+				if c.GetRecordsIn() != records+source.unreadable || c.GetRecordsSkipped() != bad || c.GetRecordsRepeated() != repeated {
+					t.Errorf("the counters are %v, want %d bad and %d repeated", c, bad, repeated)
+				}
+			})
+		}
+	}
+}
+
+func TestEverySlotCallsTheFunction(t *testing.T) {
+	t.Parallel()
+	lines := formatEach("%d\n", 0, 2000)
+	for name, job := range map[string]string{
+		"small":       "{files: [n.txt]}\nstages: [",
+		"compressed":  "{files: [n.txt.gz]}\nstages: [",
+		"after LIMIT": "{files: [n.txt]}\nstages: [{sql: FROM input LIMIT 1000}, ",
+	} {
+		t.Run(name, func(t *testing.T) {
+			if strings.Contains(job, "sql") {
+				needSQL(t)
+			}
+			w := moodyWorld(t, "source: "+job+"{python: 'f.py:f'}]\n", map[string]string{
+				"n.txt": lines, "n.txt.gz": gzipAt(gzip.BestSpeed, lines),
+				// No call returns before eight processes have had one.
+				"f.py": "import glob, os, time\nmet = []\ndef f(x):\n    while len(met) < 8:\n        open('pid%d' % os.getpid(), 'w').close()\n" +
+					"        met[:] = glob.glob('pid*'); time.sleep(0.02)\n    return str(os.getpid())\n",
+			})
+			got := w.run("", "run", "--slots", "8", "job.yaml")
+			if pids := slices.Compact(slices.Sorted(strings.FieldsSeq(got.stdout))); len(pids) != 1+8 {
+				t.Errorf("the processes are %v\n%s", pids, got.stderr)
+			}
+		})
+	}
+}
+
+func TestLimitStopsTheCalls(t *testing.T) {
+	needSQL(t)
+	t.Parallel()
+	for name, columns := range map[string]string{"declared": ", columns: line INTEGER", "undeclared": ""} {
+		t.Run(name, func(t *testing.T) {
+			w := moodyWorld(t, "source: {range: {to: 100000}}\nstages: [{python: 'moody.py:each'"+columns+"}, {sql: FROM input LIMIT 20 OFFSET 2}]\n",
+				map[string]string{"fixed": ""})
+			w.want(w.run("", "run", "--slots", "2", "job.yaml"), 0, "line\n"+formatEach("%d\n", 2, 22))
+			if calls := len(w.loggedCalls()); calls > 30 {
+				t.Errorf("%d calls for 22 records", calls)
+			}
+		})
+	}
+}
+
+// On two workers, a good record has one call. That also holds when the bad ones are retried later, and
+// when the records come from an earlier stage.
+func TestClusterCallsEachRecordOnce(t *testing.T) {
+	needSQL(t)
+	t.Parallel()
+	for name, stages := range map[string]string{
+		"source":      "{python: 'moody.py:each'}",
+		"later stage": "{sql: FROM input ORDER BY line::INT}, {python: 'moody.py:waits'}",
+	} {
+		t.Run(name, func(t *testing.T) {
+			lines := formatEach("%d\n", 0, 1000)
+			c := moodyWorld(t, "source: {files: [n.txt]}\nstages: ["+stages+"]\n", map[string]string{"n.txt": lines}).cluster()
+			c.worker("w1", "--sandbox", "off")
+			c.worker("w2", "--sandbox", "off")
+			id := c.submit("job.yaml", "--retries", "1", "--max-bad", "1%")
+			c.want(c.ask("watch", id), 1, "", "6 bad records were set aside")
+			c.write("fixed", "")
+			c.output(c.ask("retry", id))
+			c.want(c.ask("result", id), 0, "line\n"+lines)
+			calls := c.loggedCalls()
+			for n := range 1000 {
+				if !alwaysFails(n) && !failsOnce(n) && calls[n] != 1 {
+					t.Errorf("record %d had %d calls", n, calls[n])
+				}
+			}
+		})
+	}
+}

@@ -1,0 +1,85 @@
+package function
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// runCalls runs a function over some lines under rules.
+func runCalls(t *testing.T, f Function, calls *processor.Calls, lines string) (*sink, error) {
+	a, out := newAttempt(t), &sink{}
+	a.Calls = calls
+	return out, stepOf(t, f, pb.FunctionPhase_FUNCTION_PHASE_MAP).Run(t.Context(), &a.Attempt, texts(lines), out)
+}
+
+func TestFailedCallLeavesNoValues(t *testing.T) {
+	type row struct{ Line string }
+	var calls map[string]int
+	fail := func(line string) error {
+		if calls[line]++; line == "flaky" && calls[line] == 1 {
+			panic("once")
+		} else if line == "bad" {
+			return errors.New("always")
+		}
+		return nil
+	}
+	for _, f := range []Function{
+		Map("rows", func(line string, emit func(row)) error { emit(row{line}); return fail(line) }),
+		Keyed("keys", func(line string, emit func(string, int64)) error { emit(line, 1); return fail(line) }, add[int64]),
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			calls = map[string]int{}
+			rules := processor.NewCalls(processor.CallRules{Retries: 2, MayStop: true})
+			got, err := runCalls(t, f, rules, "a\nflaky\nbad\nz\n")
+			if r := rules.Report(); err != nil || r.Stop.Index != 2 || r.Repeated != 2 || calls["bad"] != 3 || calls["a"]+calls["z"] != 1 {
+				t.Errorf("%s: %v, %+v, calls %v", f.Name(), err, r, calls)
+			}
+			if want, _ := runCalls(t, f, nil, "a\nflaky\n"); !slices.Equal(got.rows(), want.rows()) {
+				t.Errorf("%s gave %v, want %v", f.Name(), got.rows(), want.rows())
+			}
+		})
+	}
+}
+
+// Values that were already combined can't be taken back, so the batch must not count.
+func TestCheapKeyedCallFailsItsBatch(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := Keyed("keys", func(line string, emit func(string, int64)) error {
+			if emit(line, 1); line == "bad" {
+				return errors.New("always")
+			}
+			return nil
+		}, add[int64])
+		_, err := runCalls(t, f, processor.NewCalls(processor.CallRules{Retries: 2, MayStop: true}), strings.Repeat("a\n", carefulCalls)+"bad\n")
+		failure(t, err, pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE)
+	})
+}
+
+func TestSlowCallIsShownAndEndsItsBatch(t *testing.T) {
+	for _, fast := range []int{3, 10 * carefulCalls} {
+		synctest.Test(t, func(t *testing.T) {
+			rules, shown := processor.NewCalls(processor.CallRules{MayStop: true, For: time.Second}), ""
+			f := Map("slow", func(line string, _ func(string)) error {
+				if line == "slow" {
+					<-time.After(time.Hour)
+					shown = rules.Report().SlowRecord
+				}
+				return nil
+			})
+			_, err := runCalls(t, f, rules, strings.Repeat("a\n", fast)+"slow\nslow\n")
+			if r := rules.Report(); err != nil || r.Stop.Index != int64(fast+1) || r.SlowRecord != "" {
+				t.Errorf("%v, %+v", err, r)
+			}
+			if fast < carefulCalls && !strings.Contains(shown, "slow") {
+				t.Errorf("the slow record is %q", shown)
+			}
+		})
+	}
+}

@@ -1,0 +1,76 @@
+package main
+
+import (
+	"bufio"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// waitingModule has functions that only wait. One call returns the memory of its process and of Millrace's, in kB.
+const waitingModule = `import os, time
+def memory(x):
+    if x != "999":
+        return "0"
+    return str(sum(int(open("/proc/%d/status" % pid).read().split("VmHWM:")[1].split()[0]) for pid in (os.getpid(), os.getppid())))
+def plain(x):
+    time.sleep(0.01)
+    return "0"
+async def waits(x):
+    import asyncio
+    await asyncio.sleep(0.05)
+    return memory(x)
+`
+
+// numberFile returns a folder with one file of the numbers below n.
+func (b *bench) numberFile(n int) (string, error) {
+	return b.once(fmt.Sprint("numbers", n), func(folder string) error {
+		return writeFile(filepath.Join(folder, "numbers.txt"), func(w *bufio.Writer) {
+			for i := range n {
+				fmt.Fprintln(w, i)
+			}
+		})
+	})
+}
+
+// calls compares whole processes with the ideal time: that of all calls, divided by their concurrency.
+func (b *bench) calls() error {
+	for _, c := range []struct {
+		function       string
+		records, slots int
+		each           time.Duration
+	}{{"plain", 1000, 20, 10 * time.Millisecond}, {"waits", 2000, 64, 50 * time.Millisecond}} {
+		folder, err := b.numberFile(c.records)
+		if err != nil {
+			return err
+		}
+		module := filepath.Join(b.folder, "waiting.py")
+		if err := os.WriteFile(module, []byte(waitingModule), 0o600); err != nil {
+			return err
+		}
+		runs, memory := make([]measured, b.runs), 0
+		for i := range runs {
+			runs[i], err = measure(exec.Command(b.program("millrace"), "run", "-q", "-j", strconv.Itoa(c.slots), "--python", module+":"+c.function, folder))
+			if err != nil {
+				return err
+			}
+			results := strings.Fields(runs[i].output)
+			if len(results) != 1+c.records {
+				return fmt.Errorf("%s gave %d lines for %d records", c.function, len(results), c.records)
+			}
+			kB, _ := strconv.Atoi(results[1000])
+			memory = max(memory, kB<<10)
+		}
+		took, ideal := median(runs), c.each*time.Duration(c.records)/time.Duration(c.slots)
+		fmt.Printf("%d calls of %v, -j %d: %.2f s, %.2f of the ideal", c.records, c.each, c.slots, took.Seconds(), took.Seconds()/ideal.Seconds())
+		if memory > 0 {
+			fmt.Printf(", %d MB in both processes", memory/1e6)
+		}
+		fmt.Println()
+	}
+	return nil
+}

@@ -146,10 +146,7 @@ func addResourceFlags(cmd *cobra.Command) *runOptions {
 }
 
 // finish fills in the defaults that depend on the machine.
-func (o *runOptions) finish() (err error) {
-	if o.GPUs, err = gpu.Find(o.gpuDevices); err != nil {
-		return &exitError{statusUsage, err}
-	}
+func (o *runOptions) finish() error {
 	o.Slots = cmp.Or(o.Slots, runtime.GOMAXPROCS(0))
 	if o.MemoryBytes == 0 {
 		o.MemoryBytes = embedded.DefaultMemory()
@@ -203,7 +200,10 @@ func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*
 }
 
 // run runs a job in this process.
-func (a *app) run(ctx context.Context, job *newJob, o *runOptions) error {
+func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
+	if o.GPUs, err = gpu.Find(o.gpuDevices); err != nil {
+		return &exitError{statusUsage, err}
+	}
 	if o.Args, o.Continues = a.runArgs, a.saved; o.Continues != nil && o.Store != "" {
 		return usage("a saved run can't move to a store: leave out --store or --continue")
 	}

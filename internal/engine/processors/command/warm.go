@@ -39,6 +39,10 @@ func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	if err != nil {
 		return err
 	}
+	if err := permit(ctx, a); err != nil {
+		w.keep(k)
+		return err
+	}
 	stop := context.AfterFunc(ctx, k.kill)
 	err = w.answer(ctx, k, a, in, out)
 	if killed := !stop(); killed || err != nil {

@@ -32,7 +32,7 @@ func (w *world) addNeeds(d *jobDef) {
 
 // askPermits asks for some calls of an attempt.
 func (k *worker) askPermits(a *attempt) {
-	if l := k.link; l != nil && k.machine.Attached() && a.def.settings.Limits.Rate != "" {
+	if l := k.link; l != nil && k.machine.Attached() && a.def.settings.Limits.GetRate() != "" {
 		e := ledger.PermitsAsked{Worker: k.id, Session: plan.SessionID(l.session), Job: a.Range.Job, Calls: k.w.pick(1, 20)}
 		l.send(func() { l.leader.step(e) })
 	}

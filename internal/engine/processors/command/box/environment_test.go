@@ -9,15 +9,15 @@ import (
 // Programs get what is known to be harmless of the worker's environment, and what its
 // operator names.
 func TestEnviron(t *testing.T) {
-	for _, name := range []string{"LC_TIME", "TERM", "HOME", "TMPDIR", "AWS_SECRET_ACCESS_KEY", "OMP_NUM_THREADS", "LD_PRELOADED"} {
+	for _, name := range []string{"LC_TIME", "TERM", "HOME", "TMPDIR", "AWS_SECRET_ACCESS_KEY", "OMP_STACKSIZE", "LD_PRELOADED"} {
 		t.Setenv(name, "x")
 	}
 	for _, c := range []struct {
 		allowed Names
 		want    string
 	}{
-		{nil, "LC_TIME TERM"}, {Names{"OMP_*", "HOME"}, "LC_TIME OMP_NUM_THREADS TERM"}, {Names{"OMP", "aws_*"}, "LC_TIME TERM"},
-		{Names{"*"}, "AWS_SECRET_ACCESS_KEY LC_TIME LD_PRELOADED OMP_NUM_THREADS TERM"},
+		{nil, "LC_TIME TERM"}, {Names{"OMP_*", "HOME"}, "LC_TIME OMP_STACKSIZE TERM"}, {Names{"OMP", "aws_*"}, "LC_TIME TERM"},
+		{Names{"*"}, "AWS_SECRET_ACCESS_KEY LC_TIME LD_PRELOADED OMP_STACKSIZE TERM"},
 	} {
 		b := &Box{Config: Config{Env: c.allowed}}
 		var got []string

@@ -70,6 +70,22 @@ for t in pq.ParquetFile("a.parquet").read(), pa.ipc.open_file("b.arrow").read_al
 	w.want(w.finish(check), 0, strings.Repeat("True 1\n", 3))
 }
 
+// As arrays, these images would take over 1 GiB in DuckDB.
+func TestLargeArraysAreListsInAQuery(t *testing.T) {
+	w := valuesWorld(t, map[string]string{
+		"n.txt": "1\n",
+		"f.py": `
+import numpy as np
+def image(line): return {"v": np.ones((3, 224, 224), "f4")}
+def shape(t): return {"shape": [t["v"].shape]}`,
+	}, "numpy", "pyarrow")
+	for _, file := range []string{"a.arrow", "a.parquet"} {
+		w.want(w.run("", "run", "-q", "--python", "f.py:image", "n.txt", "-o", file), 0, "")
+		w.want(w.run("", "run", "--sql", "SELECT typeof(v) AS t, v[3][224][224] AS last FROM input", file), 0, "t,last\nFLOAT[224][][],1.0\n")
+	}
+	w.want(w.run("", "run", "--python", "f.py:shape", "--python-batches", "--python-format", "numpy", "a.parquet"), 0, "shape\n\"[1, 3, 224, 224]\"\n")
+}
+
 // The calls of the second function get records from several calls of the first one.
 func TestTablesOfDifferentTypesPassThroughStages(t *testing.T) {
 	w := valuesWorld(t, map[string]string{

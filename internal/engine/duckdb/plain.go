@@ -46,6 +46,9 @@ func plainType(t arrow.DataType) arrow.DataType {
 	case *arrow.MapType:
 		return arrow.MapOfFields(plainField(t.KeyField()), plainField(t.ItemField()))
 	case *arrow.FixedSizeListType:
+		if format.IsLargeArray(t) {
+			return arrow.ListOfField(plainField(t.ElemField()))
+		}
 		return arrow.FixedSizeListOfField(t.Len(), plainField(t.ElemField()))
 	case arrow.ListLikeType:
 		return arrow.ListOfField(plainField(t.ElemField()))
@@ -85,6 +88,14 @@ func plainFields(t arrow.NestedType) []arrow.Field {
 // DuckDB ignores the offsets of nested slices, converts a dictionary again for each vector, and
 // misreads views and some numbers and intervals. Only the values of a slice are copied.
 func plain(a arrow.Array) (arrow.Array, error) {
+	if format.IsLargeArray(a.DataType()) {
+		lists, err := format.Cast(context.Background(), a, arrow.ListOfField(a.DataType().(arrow.ListLikeType).ElemField()))
+		if err != nil {
+			return nil, err
+		}
+		defer lists.Release()
+		return plain(lists)
+	}
 	t := plainType(a.DataType())
 	switch a := a.(type) {
 	case *array.Dictionary:

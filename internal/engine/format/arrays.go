@@ -16,6 +16,8 @@ import (
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
+
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // An array is a list of a fixed size, and a tensor is an array with a shape in its field's metadata.
@@ -98,16 +100,35 @@ func IsTensor(f arrow.Field) bool {
 	return name == "arrow.fixed_shape_tensor" && FixedSize(f.Type) > 0
 }
 
-// WithTensors returns a query's records with the shapes of its input's tensors. DuckDB drops them. A
-// column gets the shape of the tensor with the same name and type.
-func WithTensors(batch arrow.RecordBatch, tensors []arrow.Field) arrow.RecordBatch {
-	fields := batch.Schema().Fields()
-	for i, f := range fields {
-		if at := slices.IndexFunc(tensors, func(t arrow.Field) bool { return t.Name == f.Name && TypeName(t.Type) == TypeName(f.Type) }); at >= 0 {
-			fields[i].Metadata = tensors[at].Metadata
-		}
+// maxQueryArray is the most values that an array has in a query. DuckDB reserves room for 2,048 arrays
+// at once, which is over 1 GiB for images.
+const maxQueryArray = 1 << 14
+
+// IsLargeArray reports whether a type is an array that a query gets as a list.
+func IsLargeArray(t arrow.DataType) bool {
+	values := 1
+	for ; FixedSize(t) > 0 && values <= maxQueryArray; t = childrenOf(t)[0].Type {
+		values *= int(FixedSize(t))
 	}
-	return array.NewRecordBatch(arrow.NewSchema(fields, nil), batch.Columns(), batch.NumRows())
+	return values > maxQueryArray
+}
+
+// WithShapes gives a query's records the shapes of its input's tensors and large arrays, which DuckDB
+// drops. Columns match by name and type. The caller releases the result.
+func WithShapes(batch arrow.RecordBatch, input []arrow.Field) (_ arrow.RecordBatch, err error) {
+	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	for i, f := range fields {
+		at := slices.IndexFunc(input, func(in arrow.Field) bool { return in.Name == f.Name && FieldType(in) == FieldType(f) })
+		if at < 0 {
+			continue
+		}
+		fields[i] = withSizesOf(f, input[at])
+		if columns[i], err = Cast(context.Background(), columns[i], fields[i].Type); err != nil {
+			return nil, processor.Fatal("the column %q doesn't have its recorded shape: %v", f.Name, err)
+		}
+		defer columns[i].Release()
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
 }
 
 // castToArrays converts lists to arrays. It fails for a list of another size.

@@ -156,7 +156,7 @@ func fits(mark string, t arrow.DataType) bool {
 	return typeMark.MatchString(mark) && TypeName(t) == "VARCHAR"
 }
 
-// FieldType is TypeName, but with the types that the field's marks name.
+// FieldType is TypeName, but with the types that the field's marks name, and with lists for large arrays.
 func FieldType(f arrow.Field) string {
 	mark := reader.MarkOf(f)
 	list, isList := f.Type.(*arrow.ListType)
@@ -165,6 +165,8 @@ func FieldType(f arrow.Field) string {
 		return FieldType(list.ElemField()) + mark
 	case marked:
 		return mark
+	case IsLargeArray(f.Type):
+		return FieldType(childrenOf(f.Type)[0]) + "[]"
 	case isGeometry(f):
 		return "GEOMETRY"
 	}
@@ -181,7 +183,7 @@ func WithMarksOf(stored, recorded arrow.Field) arrow.Field {
 		stored.Type = withChildren(stored.Type, children)
 	}
 	mark := reader.MarkOf(recorded)
-	if size := FixedSize(recorded.Type); size > 0 {
+	if size := FixedSize(recorded.Type); size > 0 && !IsLargeArray(recorded.Type) {
 		mark = fmt.Sprintf("[%d]", size)
 	}
 	if fits(mark, stored.Type) {

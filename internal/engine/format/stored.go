@@ -58,6 +58,9 @@ func (s storage) field(f arrow.Field) arrow.Field {
 	}
 	if fixed, ok := f.Type.(*arrow.FixedSizeListType); ok && s.parquet { // the writer can't write a NULL array
 		f.Type, f.Metadata = arrow.ListOfField(children[0]), arrow.Metadata{} // see recordArrays
+		if IsLargeArray(fixed) {
+			return f
+		}
 		return withMark(f, fmt.Sprintf("[%d]", fixed.Len()))
 	}
 	f.Type = withChildren(f.Type, children)
@@ -293,7 +296,9 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 			lost = "is stored in nanoseconds, and read in microseconds"
 		case isGeometry(f) && reader.MarkOf(f) == "" && crsOf(f) != nil:
 			lost = "is read without its coordinate system"
-		case IsTensor(f): // see WithTensors
+		case IsLargeArray(f.Type):
+			lost = "has arrays so large that a query reads them as lists"
+		case IsTensor(f): // see WithShapes
 		case extension != "" && !isGeometry(f):
 			lost = fmt.Sprintf("is read as %s, without its type %.60q", kindOf(name), extension)
 		}

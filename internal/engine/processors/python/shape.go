@@ -18,9 +18,8 @@ const (
 	maxFields = 200
 	// maxNesting is how many levels of a column have types. Deeper values become JSON.
 	maxNesting = 20
-	// maxArray is the largest size of an array type, and maxTensor the most numbers in nested arrays.
-	// Larger arrays become lists, in which a NULL takes no room.
-	maxArray, maxTensor = 99_999, 1 << 20
+	// maxArray is the most numbers in an array. Larger ones become lists, in which a NULL takes no room.
+	maxArray = 1 << 20
 	// maxDigits is the precision of the widest DECIMAL.
 	maxDigits = 38
 	// doubleDigits is how many decimal digits a DOUBLE always keeps.
@@ -96,7 +95,7 @@ func (s *shape) observe(v *value, level int) {
 
 func (s *shape) observeArray(v *value, level int) {
 	s.Kinds |= kindList
-	if s.addSize(v.length()); v.length() > maxArray || len(v.text)/v.dtype.width() > maxTensor {
+	if s.addSize(v.length()); len(v.text)/v.dtype.width() > maxArray {
 		s.Size = anySize
 	}
 	var element value

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/apache/arrow-go/v18/arrow"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -19,10 +21,7 @@ import (
 // parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
 // before and after that the files are unchanged.
 func (r *run) parquet(ctx context.Context) error {
-	isArray := func(c *pb.Column) bool { return reader.ParseNested(c.GetType()).Size != "" }
-	if recorded := r.in.Parts[0].Recorded; recorded != nil && !r.in.Mixed && slices.ContainsFunc(r.columns, isArray) {
-		r.noteTensors(recorded())
-	}
+	r.findShaped()
 	if slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole }) && format.Find(r.in.Columns, rowNumber) != nil {
 		return r.records(ctx) // the files' column hides DuckDB's
 	}
@@ -46,6 +45,20 @@ func (r *run) parquet(ctx context.Context) error {
 		r.a.Read(part.ToRow-part.FromRow, part.Bytes)
 	}
 	return err
+}
+
+// findShaped sets r.shaped if all Parquet files of the batch record the same shapes.
+func (r *run) findShaped() {
+	isList := func(c *pb.Column) bool { return reader.ParseNested(c.GetType()).Kind == "LIST" }
+	if r.in.Parts[0].Recorded == nil || !slices.ContainsFunc(r.columns, isList) {
+		return
+	}
+	r.shaped = r.shapedOf(r.in.Parts[0].Recorded())
+	for _, part := range r.in.Parts[1:] {
+		if len(r.shaped) > 0 && !slices.EqualFunc(r.shaped, r.shapedOf(part.Recorded()), arrow.Field.Equal) {
+			r.shaped = nil
+		}
+	}
 }
 
 // hasWideDecimals reports whether DuckDB would misread one of the wanted columns of Parquet files.

@@ -100,7 +100,9 @@ func (r *run) records(ctx context.Context) error {
 	if stream.Schema() == nil {
 		return r.empty(ctx)
 	}
-	r.noteTensors(stream.Schema().Fields())
+	if r.in.Format == pb.Format_FORMAT_ARROW {
+		r.shaped = r.shapedOf(stream.Schema().Fields())
+	}
 	columns := r.columns
 	if len(columns) == 0 {
 		columns = columnsOf(stream.Schema())

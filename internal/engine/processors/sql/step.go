@@ -6,6 +6,7 @@ package sql
 import (
 	"cmp"
 	"context"
+	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -70,7 +71,7 @@ type run struct {
 	out     processor.Output
 	columns []*pb.Column
 	request *format.Request // how the text was read; nil for other input
-	tensors []arrow.Field   // the input's columns with a shape
+	shaped  []arrow.Field   // see shapedOf
 	places  placeQueue      // of the records that the query Table has not yet written
 }
 
@@ -178,18 +179,22 @@ func (r *run) query(ctx context.Context, i *instance) error {
 	return nil
 }
 
-// noteTensors finds the tensors among the input's fields.
-func (r *run) noteTensors(fields []arrow.Field) {
-	for _, f := range fields {
-		if format.IsTensor(f) {
-			r.tensors = append(r.tensors, f)
+// shapedOf returns the input's fields whose shapes the answer gets. A large array is a list in the query,
+// so only the query Table is sure to keep its size.
+func (r *run) shapedOf(fields []arrow.Field) []arrow.Field {
+	return slices.DeleteFunc(fields, func(f arrow.Field) bool {
+		if format.IsLargeArray(f.Type) {
+			return r.q.step.GetQuery() != Table
 		}
-	}
+		return !format.IsTensor(f)
+	})
 }
 
-func (r *run) write(batch arrow.RecordBatch) error {
-	if len(r.tensors) > 0 {
-		batch = format.WithTensors(batch, r.tensors)
+func (r *run) write(batch arrow.RecordBatch) (err error) {
+	if len(r.shaped) > 0 {
+		if batch, err = format.WithShapes(batch, r.shaped); err != nil {
+			return writeError{err}
+		}
 		defer batch.Release()
 	}
 	if r.q.step.GetQuery() == Table { // which keeps the order of the records

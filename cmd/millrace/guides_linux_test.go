@@ -139,6 +139,9 @@ func needToolsOf(t *testing.T, steps []guideStep) {
 		for _, tool := range regexp.MustCompile(`\b(curl|jq)\b`).FindAllString(s.command, -1) {
 			needTool(t, tool, "Debian's "+tool)
 		}
+		if strings.Contains(s.command, "embed.py") {
+			needPython(t, "huggingface_hub, onnxruntime, pyarrow; from tokenizers import Padding")
+		}
 		if strings.Contains(s.command, "grpc_tools") {
 			needPython(t, "grpc_tools, grpc, pyarrow")
 		}

@@ -25,7 +25,7 @@ const (
 	convertAdvice = "convert it to Parquet, CSV or JSON first"
 	unpackAdvice  = "unpack it first"
 	excelAdvice   = "save the sheet as CSV first"
-	programAdvice = "it has no records, but --command can give the whole file to a program"
+	programAdvice = "--format files makes the whole file one record, and --command can give it to a program"
 )
 
 // foreignFormats are tried in order.

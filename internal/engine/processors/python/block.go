@@ -68,8 +68,17 @@ func newPickled(prelude pickle, rows format.Rows, firstRow int) *pickled {
 func (p *pickled) isLines() bool { return p.rows.RecordBatch == nil }
 func (p *pickled) len() int      { return len(p.starts) - 1 }
 
+// groupRecords is how many records Python unpickles at once. Their objects fit into the CPU's cache.
+const groupRecords = 128
+
 func (p *pickled) write(to io.Writer, request uint32, from, end int) error {
-	return writeFrame(to, 'C', request, p.data[:p.starts[0]], p.data[p.starts[from]:p.starts[end]], []byte("e."))
+	head, tail := p.data[:p.starts[0]], []byte("e.")
+	parts := [][]byte{append(newPickle(), ']', '(')}
+	for ; from < end; from += groupRecords {
+		group := p.data[p.starts[from]:p.starts[min(from+groupRecords, end)]]
+		parts = append(parts, pickle{}.startBytes(len(head)+len(group)+len(tail)), head, group, tail)
+	}
+	return writeFrame(to, 'C', request, append(parts, tail)...)
 }
 
 func (p *pickled) bytes(from, end int) (n int64) {

@@ -5,13 +5,13 @@
 # The worker sends:
 #   N  a table's name, pickled; the frames C up to the next N or M have its records
 #   M  the request to load the module, with pickled settings
-#   C  the request to call the function for each record of a pickled list
+#   C  the request to call the function for each record; a pickled list of pickled groups
 #   T  the request to call the function once; an Arrow IPC stream follows the empty frame
 #   X  the cancellation of a request; only in a shared process
 # The answer to a request is:
 #   R  a piece of the results, any number of times: whole pickles, or part of an Arrow IPC stream
-#   D  the number of finished calls, the bytes of their results, and their nanoseconds. If the
-#      next call has failed, the failure's kind, message and traceback follow, separated by NUL.
+#   D  the number of finished calls, and the bytes of their results. If the next call has failed,
+#      the failure's kind, message and traceback follow, separated by NUL.
 import _signal  # the modules signal and threading take milliseconds to import
 import _thread
 import faulthandler
@@ -20,7 +20,7 @@ import struct
 import time
 
 HEADER = struct.Struct("<cIQ")
-DONE = struct.Struct("<IQQ")
+DONE = struct.Struct("<IQ")
 RUNNER = globals()
 
 
@@ -56,8 +56,8 @@ class Wire:
             if letter == b"D":
                 self.sink.flush()
 
-    def answer(self, request, calls=0, size=0, error=None, kind="raised", nanos=0):
-        self.send(b"D", request, DONE.pack(calls, size, nanos) + (b"" if error is None else describe(error, kind)))
+    def answer(self, request, calls=0, size=0, error=None, kind="raised"):
+        self.send(b"D", request, DONE.pack(calls, size) + (b"" if error is None else describe(error, kind)))
 
 
 class Results:
@@ -156,16 +156,15 @@ class Serial:
             if self.timeout:  # every call of the request starts within the window
                 _signal.signal(_signal.SIGALRM, interrupt)
                 _signal.setitimer(_signal.ITIMER_REAL, self.timeout + self.window)
-            began = time.monotonic_ns()
             outcome = call(arguments, results(self.wire, request))
             if self.timeout:
                 _signal.signal(_signal.SIGALRM, lambda *_: None)
                 _signal.setitimer(_signal.ITIMER_REAL, 0)
             self.cursor[0] = 0
-            self.wire.answer(request, *outcome, nanos=time.monotonic_ns() - began)
+            self.wire.answer(request, *outcome)
             del arguments, outcome
 
-    def call_each(self, records, results):
+    def call_each(self, groups, results):
         """Calls the function until a call fails or the window is over. Returns the number of
         finished calls, the bytes of their results, and the error. This is the hot loop, so it
         repeats the common case of Results.add."""
@@ -174,25 +173,27 @@ class Serial:
         sent = waiting = 0
         end = now() + self.window
         try:
-            for cursor[0], record in enumerate(records):
-                result = function(record)
-                if result is not None:
-                    kind = type(result)
-                    if kind is dict or kind is str:
-                        try:
-                            dump(shortened(result) if reduced else result)
-                        except Exception as error:
-                            raise unwritable(result, error) from None
-                    else:
-                        self.take(result, results)
-                        sent = results.sent
-                    waiting = tell()
-                if now() > end:
-                    break
+            for group in groups:
+                for cursor[0], record in enumerate(pickle.loads(group), cursor[0]):
+                    result = function(record)
+                    if result is not None:
+                        kind = type(result)
+                        if kind is dict or kind is str:
+                            try:
+                                dump(shortened(result) if reduced else result)
+                            except Exception as error:
+                                raise unwritable(result, error) from None
+                        else:
+                            self.take(result, results)
+                            sent = results.sent
+                        waiting = tell()
+                    if now() > end:
+                        return cursor[0] + 1, results.flush(), None
+                cursor[0] += 1
         except BaseException as error:
             results.flush()
             return cursor[0], sent + waiting, error
-        return cursor[0] + 1, results.flush(), None
+        return cursor[0], results.flush(), None
 
     def call_once(self, arguments, results):
         try:
@@ -354,7 +355,8 @@ def main(server):
         if letter == b"N":
             table = named[content] = []
         elif letter == b"C":
-            table.extend(content)
+            for group in content:
+                table.extend(pickle.loads(group))
         elif letter == b"M":
             break
         else:

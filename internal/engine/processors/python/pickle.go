@@ -20,7 +20,12 @@ func (p pickle) bytes(v []byte) pickle {
 	if len(v) < 256 {
 		return append(append(p, 'C', byte(len(v))), v...)
 	}
-	return append(binary.LittleEndian.AppendUint64(append(p, 0x8e), uint64(len(v))), v...)
+	return append(p.startBytes(len(v)), v...)
+}
+
+// startBytes appends the start of a bytes value. Its content must follow.
+func (p pickle) startBytes(length int) pickle {
+	return binary.LittleEndian.AppendUint64(append(p, 0x8e), uint64(length))
 }
 
 func (p pickle) none() pickle { return append(p, 'N') }

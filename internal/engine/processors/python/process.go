@@ -11,7 +11,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
@@ -20,8 +19,8 @@ import (
 const (
 	// headerBytes are the letter, the request and the length that begin a frame. calls.py lists the frames.
 	headerBytes = 13
-	// doneBytes are the three numbers that begin the frame D.
-	doneBytes = 20
+	// doneBytes are the two counts that begin the frame D.
+	doneBytes = 12
 	// trustedBytes is the longest frame whose memory is allocated before its content arrives.
 	trustedBytes = 1 << 20
 )
@@ -49,13 +48,12 @@ type answer struct {
 	done      chan struct{}
 	forgotten chan struct{}
 	results   spool
-	calls     int // that succeeded
-	took      time.Duration
+	calls     int    // that succeeded
 	fault     *fault // of the call after them
 }
 
 func newProcess(pool command.Pool, warm *command.Warm) *process {
-	p := &process{Warm: warm, to: bufio.NewWriter(warm.Stdin()), users: map[*talk]bool{}, open: map[uint32]*answer{}}
+	p := &process{Warm: warm, to: bufio.NewWriterSize(warm.Stdin(), blockBytes/2), users: map[*talk]bool{}, open: map[uint32]*answer{}}
 	go p.listen(pool)
 	return p
 }
@@ -182,7 +180,6 @@ func (p *process) readFrame() bool {
 		a.results.add(content)
 	default:
 		a.calls, a.results.valid = int(binary.LittleEndian.Uint32(content)), int64(binary.LittleEndian.Uint64(content[4:]))
-		a.took = time.Duration(binary.LittleEndian.Uint64(content[12:]))
 		if parts := strings.SplitN(strings.ToValidUTF8(string(content[doneBytes:]), "?"), "\x00", 3); len(parts) == 3 {
 			a.fault = newFault(faultKind(parts[0]), parts[1], parts[2])
 		}

@@ -16,9 +16,6 @@ const (
 	// window is how long a request starts calls. Then the process answers, so that results and
 	// progress move on. A crash loses the results of one window at most.
 	window = 25 * time.Millisecond
-	// requestTime is how long a request should take. It is well within the window, because
-	// unfinished records are sent and unpickled again.
-	requestTime = window / 2
 	// timeoutGrace is how long a call may take to end after its timeout has interrupted it.
 	timeoutGrace = 2 * time.Second
 	// mostAlone is how many calls of a shared function may have their own process at once.
@@ -89,7 +86,7 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 		return f, err
 	}
 	t.held = &a.results
-	t.setPace(end-b.next, a)
+	t.setPace(end-b.next, a.calls)
 	finished := min(a.calls, end-b.next)
 	if t.options.GetBatches() && a.fault == nil {
 		finished = end - b.next
@@ -102,12 +99,12 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	return t.explain(a.fault), nil
 }
 
-// setPace sizes later requests by the answer to one.
-func (t *talk) setPace(sent int, a *answer) {
+// setPace sizes later requests. Records that a request doesn't finish are sent again.
+func (t *talk) setPace(sent, finished int) {
 	switch pace := t.pace.Load(); {
-	case a.calls < sent || a.took > requestTime:
-		t.pace.Store(max(pace/2, 1))
-	case int64(sent) >= pace && a.took < requestTime/2:
+	case finished < sent:
+		t.pace.Store(max(pace/2, int64(finished), 1))
+	case int64(sent) >= pace:
 		t.pace.Store(min(2*pace, blockRecords))
 	}
 }

@@ -17,7 +17,7 @@ import (
 
 const (
 	// A block for a function of records ends at blockRecords or blockBytes.
-	blockRecords, blockBytes = 4096, 256 << 10
+	blockRecords, blockBytes = 16384, 256 << 10
 	// sharedBlockBytes replaces blockBytes if hundreds of batches may run at once.
 	sharedBlockBytes = 4 << 10
 )

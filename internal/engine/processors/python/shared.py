@@ -41,7 +41,7 @@ class Shared:
 
     async def answer(self, request, argument, results):
         def call():
-            result = self.function(argument)
+            result = self.function(pickle.loads(argument)[0] if type(argument) is bytes else argument)
             return result if is_pending(result) else results.take(result)
 
         def expire():

@@ -34,7 +34,7 @@ func TestAllowed(t *testing.T) {
 		{some, "sort", false, "PATH", "PATH"},
 		{some, "sort", false, "TAR_OPTIONS", "--allow-env TAR_OPTIONS"},
 		{some, "sort", false, "HOME", "HOME"},
-		{some, "sort", false, "OMP_NUM_THREADS", ""}, // which the operator allows
+		{some, "sort", false, "OMP_STACKSIZE", ""}, // which the operator allows
 		{Allowed{"/bin/sh"}, "sort", true, "", ""},
 		{Allowed{"/bin/sh"}, "sort", true, "BASH_ENV", "BASH_ENV"},
 		{nil, "true", false, "", "allows none"},

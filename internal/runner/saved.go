@@ -23,6 +23,10 @@ const DefaultSaveAfter = 10 * time.Second
 // fingerprintAfter is when a run lists its code and input. A short run never does.
 const fingerprintAfter = time.Second
 
+// maxQueryResult is the largest result that a job of queries retains, in bytes. Such a job is cheap to
+// repeat, and should not need temporary space for a large result.
+const maxQueryResult = 128 << 20
+
 // savingRun is a local run without --store. If its job ends unfinished, it saves the finished batches
 // in the user's state folder.
 type savingRun struct {
@@ -62,8 +66,12 @@ func (s *savingRun) prepare(config *embedded.Config) error {
 	if files := s.spec.GetSink().GetFiles(); files != nil {
 		m.Output = absolute(m.WorkDir, files.GetFolder())
 	}
-	if len(s.copies) == 0 {
+	switch {
+	case len(s.copies) > 0:
+	case slices.ContainsFunc(api.Stages(s.spec), runsUsersCode):
 		config.RetainBytes = maxSavedBytes
+	default:
+		config.RetainBytes = maxQueryResult
 	}
 	if s.earlier == nil {
 		if folder, err := savedFolder(); err == nil {

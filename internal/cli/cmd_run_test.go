@@ -30,7 +30,7 @@ var books = map[string]string{
 
 func TestCommandForEachFileInOrder(t *testing.T) {
 	w := newWorld(t, books)
-	w.want(w.run("", "run", "--command", "wc -w", "books/**/*.txt"), 0, "3\n1\n3\n", "done in", "4 records")
+	w.want(w.run("", "run", "--command", "wc -w", "books/**/*.txt"), 0, "3\n1\n3\n", "done in", "3 files")
 	w.want(w.run("", "run", "--quiet", "--command", "wc -w", "books/deep", "books/a.txt"), 0, "3\n3\n")
 }
 

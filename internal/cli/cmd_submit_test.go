@@ -16,7 +16,7 @@ import (
 func TestSubmitAndComeBack(t *testing.T) {
 	c := bookCluster(t)
 	id := c.submit("--name", "count", "--command", "wc -w", "books/**/*.txt")
-	c.want(c.ask("watch", id), 0, "", "done in", "4 records")
+	c.want(c.ask("watch", id), 0, "", "done in", "3 files")
 	for range 2 { // a kept result can be read repeatedly
 		c.want(c.ask("result", id), 0, "3\n1\n3\n")
 	}

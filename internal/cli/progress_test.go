@@ -16,7 +16,7 @@ func TestFigures(t *testing.T) {
 	running := &barStatus{since: now.Add(-time.Second), job: &pb.Job{
 		State: pb.JobState_JOB_STATE_RUNNING,
 		Stats: &pb.JobStats{
-			BatchesDone: 3, Retries: 1, Counters: &pb.Counters{RecordsIn: 5000, BytesIn: 2_000_000},
+			BatchesDone: 3, Items: &pb.Items{Unit: "record", Done: 5000}, Retries: 1, Counters: &pb.Counters{RecordsIn: 5000, BytesIn: 2_000_000},
 			Elapsed: durationpb.New(2 * time.Second), Remaining: durationpb.New(9 * time.Second),
 		},
 	}}
@@ -29,9 +29,9 @@ func TestFigures(t *testing.T) {
 		room   int
 		want   string
 	}{
-		{running, 200, " 3 batches  1 retry  2.5k records/s  1.0 MB/s  8s left"},
-		{running, 62, " 3 batches  1 retry  2.5k records/s  8s left"},
-		{running, 39, " 3 batches  1 retry  8s left"},
+		{running, 200, " 5,000 records  1 retry  2.5k records/s  1.0 MB/s  8s left"},
+		{running, 66, " 5,000 records  1 retry  2.5k records/s  8s left"},
+		{running, 39, " 5,000 records  1 retry  8s left"},
 		{running, 5, " 8s left"},
 		{begun, 200, " 3s"},
 		{&barStatus{since: now.Add(-2 * time.Second), activity: uploading}, 200, " 1.0 kB of 4.0 kB  6s left"},

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"math"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -30,6 +31,21 @@ func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
 	once := b.callsOnce(j.def) && len(b.preempted) == 0 && !retried
 	if once || n > f.Counters.RecordsIn {
 		b.fail("%v wrongly counts %d repeated records", r, n)
+	}
+}
+
+// checkRace checks that a range has two leases only if its job allows that. By default, only the stages
+// without the user's code do.
+func (b *checker) checkRace(l *leader, j *state.Job, g ledger.Grant) {
+	r := plan.RangeOf(g.Lease.Range)
+	byDefault := j.Settings.Speculate == nil && len(j.StagePlan(r.Stage).GetRequires()) == 0
+	if byDefault || j.Settings.GetSpeculate() {
+		return
+	}
+	for _, x := range l.ledger.Leases(j.ID, math.MaxInt, 0) {
+		if x.Age > 0 && x.Range.From < r.To && r.From < x.Range.To {
+			b.fail("%v is raced without its job's consent", r)
+		}
 	}
 }
 

@@ -173,6 +173,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.Basis}
 	if g.Lease.Kind == plan.KindProcess {
 		b.checkHandover(l, r)
+		b.checkRace(l, j, g)
 	}
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
@@ -252,7 +253,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		b.fail("%v runs twice", a.Range)
 	}
 	rerun := func(r *run) bool { // by the same leader, in the same run of the job
-		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= logged.Basis && r.class != plan.ClassInputGone
+		started := r.class != plan.ClassInputGone && r.class != plan.ClassUnable
+		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= logged.Basis && started
 	}
 	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
 	if a.def.runsOnce() && usersCode && logged != nil && logged.MaxBad().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {

@@ -1253,7 +1253,10 @@ type StagePlan struct {
 	// only outputs that this stage or the replaced stages read; the others may be deleted.
 	Replans bool `protobuf:"varint,15,opt,name=replans,proto3" json:"replans,omitempty"`
 	// Set if a step calls the user's code record by record, or in groups of records.
-	Calls         *Calls `protobuf:"bytes,16,opt,name=calls,proto3" json:"calls,omitempty"`
+	Calls *Calls `protobuf:"bytes,16,opt,name=calls,proto3" json:"calls,omitempty"`
+	// The stage's records go to the client. UUID and JSON columns have Arrow's extension types there,
+	// and are text between stages.
+	Exports       bool `protobuf:"varint,17,opt,name=exports,proto3" json:"exports,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1398,6 +1401,13 @@ func (x *StagePlan) GetCalls() *Calls {
 		return x.Calls
 	}
 	return nil
+}
+
+func (x *StagePlan) GetExports() bool {
+	if x != nil {
+		return x.Exports
+	}
+	return false
 }
 
 // Calls describes a stage whose records may be slow, and costly to repeat. Its batches start with
@@ -3374,7 +3384,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06sha256\x18\a \x01(\fR\x06sha256\x12\x14\n" +
 	"\x05table\x18\b \x01(\bR\x05table\x12\x1d\n" +
 	"\n" +
-	"table_name\x18\t \x01(\tR\ttableName\"\xec\x04\n" +
+	"table_name\x18\t \x01(\tR\ttableName\"\x86\x05\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x05steps\x18\x02 \x03(\v2\x11.millrace.v1.StepR\x05steps\x12-\n" +
@@ -3394,7 +3404,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"partitions\x18\x0e \x01(\rR\n" +
 	"partitions\x12\x18\n" +
 	"\areplans\x18\x0f \x01(\bR\areplans\x12(\n" +
-	"\x05calls\x18\x10 \x01(\v2\x12.millrace.v1.CallsR\x05callsB\x0f\n" +
+	"\x05calls\x18\x10 \x01(\v2\x12.millrace.v1.CallsR\x05calls\x12\x18\n" +
+	"\aexports\x18\x11 \x01(\bR\aexportsB\x0f\n" +
 	"\r_prefix_limit\"\xb2\x01\n" +
 	"\x05Calls\x12\x12\n" +
 	"\x04step\x18\x01 \x01(\rR\x04step\x12\x19\n" +

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/exchange"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/roots"
@@ -273,6 +274,9 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 		tap: tap{Output: out}, letters: letters{ctx: ctx, store: r.Store, lease: lease}, wider: newRestart(lease, job),
 	}
 	defer b.removeTempDir()
+	if job.GetStage().GetExports() {
+		b.tap.Output = format.Export(out)
+	}
 	from := stage.source
 	if files != nil {
 		from = r.reader(job, files)
@@ -365,8 +369,8 @@ func collectedFormat(lease *pb.Lease, job *pb.JobContext) pb.Format {
 			return pb.Format_FORMAT_ARROW
 		}
 	}
-	if format := job.GetStage().GetInputFormat(); format != pb.Format_FORMAT_UNSPECIFIED {
-		return format
+	if f := job.GetStage().GetInputFormat(); f != pb.Format_FORMAT_UNSPECIFIED {
+		return f
 	}
 	return pb.Format_FORMAT_LINES
 }

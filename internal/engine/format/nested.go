@@ -32,7 +32,8 @@ func nested(col arrow.Array, s style) appender {
 
 // item makes the appender of values inside others. It also writes NULL, and quotes text if needed.
 func item(col arrow.Array, f arrow.Field, s style) appender {
-	inner, null, quote := fieldText(col, f, s), "NULL", s == plain && isText(col.DataType())
+	_, isJSON := col.(*extensions.JSONArray)
+	inner, null, quote := fieldText(col, f, s), "NULL", s == plain && (isJSON || isText(col.DataType()))
 	if s == asJSON {
 		null = "null"
 	}

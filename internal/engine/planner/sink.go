@@ -74,7 +74,7 @@ func (b *builder) sink(ctx context.Context) error {
 			commit(pb.CommitPhase_COMMIT_PHASE_LIST, pb.OutputKind_OUTPUT_KIND_BYTES, "one batch: the output files are checked and listed"),
 			commit(pb.CommitPhase_COMMIT_PHASE_PLACE, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED, "one batch: the output files are put in place as listed"))
 	} else if want == pb.Format_FORMAT_ARROW {
-		last.Output = pb.OutputKind_OUTPUT_KIND_ARROW
+		last.Output, last.Exports = pb.OutputKind_OUTPUT_KIND_ARROW, true
 	}
 	for _, stage := range b.stages {
 		if scansInput(stage) {

@@ -80,7 +80,7 @@ func failure(v *facts.Fault) *pb.Failure {
 	if v.Detail != nil {
 		f = plan.Copy(v.Detail)
 	}
-	f.AfterSource = v.Range.GetStage() > 0 && len(v.Inputs) == 0
+	f.AfterSource = v.Range.GetStage() > 0 && len(v.Inputs) == 0 && len(f.BadRecords) == 0
 	switch {
 	case v.Class == plan.ClassCancelled:
 		f.Message = strings.TrimSuffix("it was cancelled: "+v.Reason, ": ")

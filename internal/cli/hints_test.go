@@ -70,11 +70,11 @@ func TestAmbiguousValuesAfterTheSampleAreErrors(t *testing.T) {
 	w.want(w.run("", "run", "--sql", "SELECT sum(b) FROM input", "plus.csv"), 1, "", "--types 'b VARCHAR'")
 }
 
-func TestPythonFailureOffersMaxBadOnlyIfOtherRecordsPass(t *testing.T) {
+func TestMaxBadHelpsOnlyIfSomeCallsSucceed(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)
 	}
 	w := newWorld(t, map[string]string{"a.txt": "1\nx\n", "f.py": "def parse(line):\n    int(line)\ndef typo(line):\n    lien\n"})
 	w.want(w.run("", "run", "--python", "f.py:parse", "a.txt"), 1, "", "a.txt at offset 2: ValueError", "line 2, in parse", `a.txt at offset 2: "x"`, "--max-bad N")
-	w.wantHelp("NameError", "--python", "f.py:typo", "a.txt", "--retries", "1")
+	w.want(w.run("", "run", "--python", "f.py:typo", "a.txt", "--retries", "1", "--max-bad", "9"), 1, "", "no call succeeded", "NameError")
 }

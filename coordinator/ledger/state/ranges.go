@@ -322,7 +322,9 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 	from, to := r.From, r.To
 	if f.Spends {
 		known.Spent++
-		j.Retries++
+		if !f.Call || j.StagePlan(r.Stage).GetCalls().GetRetries() > 0 {
+			j.Retries++
+		}
 		if f.Fence.GetLease() > 0 {
 			known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 		}

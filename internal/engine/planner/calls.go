@@ -77,8 +77,10 @@ func (b *builder) readsSourceDirectly() bool {
 	format := b.plan.GetFormat()
 	return !slices.ContainsFunc(b.plan.GetFragments(), func(f *pb.Fragment) bool {
 		switch format {
-		case pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON:
-			return f.GetPath() == "" && !b.flow.source // inline records have no offsets, so only their reader can count them
+		case pb.Format_FORMAT_CSV: // inline records have no offsets, and a header or a comment has a position too
+			return f.GetPath() == "" && (!b.flow.source || len(b.spec.GetSource().GetLists()) == 0)
+		case pb.Format_FORMAT_JSON: // only their own reader can count inline records
+			return f.GetPath() == "" && !b.flow.source
 		case pb.Format_FORMAT_PARQUET:
 			return f.GetWhole()
 		case pb.Format_FORMAT_ARROW:
@@ -134,28 +136,22 @@ func (b *builder) forwarded() *pb.Read {
 	return &pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_FORWARD}
 }
 
-// leaveSharedCalls begins a new stage after calls that share a process. Hundreds of their batches run at
-// once, and each would need its own instance of DuckDB, or write its own file.
-func (b *builder) leaveSharedCalls() {
-	known := b.flow.kind() == pb.OutputKind_OUTPUT_KIND_ARROW && len(b.flow.columns) > 0
-	keepsBatches := b.isOneBatch() || b.spec.GetSink().GetFiles().GetName() != ""
-	if b.current.GetCalls().GetShared() && known && !keepsBatches {
-		b.begin(b.partitioned(b.forwarded()), b.flow)
-		b.spreadAnswer = true
-	}
-}
-
 // batchesPerThread is how many batches with a query may share a core of one machine.
 const batchesPerThread = 4
 
-// leaveCrowdedStage begins a new stage for a query, if the job's concurrency runs far more batches of
-// the user's code on this machine than it has cores. Each would need its own instance of DuckDB.
-func (b *builder) leaveCrowdedStage() {
-	crowded := b.deps.FleetSlots == 0 && int(b.spec.GetLimits().GetConcurrency()) > batchesPerThread*max(b.deps.Threads, 1)
+// isCrowded reports whether a machine may run far more batches of the current stage than it has cores.
+func (b *builder) isCrowded() bool {
 	isProgram := func(s *pb.Step) bool { return s.GetCommand() != nil }
 	usersCode := b.current.GetCalls() != nil || slices.ContainsFunc(b.current.GetSteps(), isProgram)
+	manySlots := b.deps.FleetSlots == 0 && int(b.spec.GetLimits().GetConcurrency()) > batchesPerThread*max(b.deps.Threads, 1)
+	return b.current.GetCalls().GetShared() || usersCode && manySlots
+}
+
+// leaveCrowdedStage begins a new stage after a crowded one. Each of its batches would otherwise need its
+// own instance of DuckDB, or write its own file.
+func (b *builder) leaveCrowdedStage() {
 	keepsBatches := b.isOneBatch() || b.spec.GetSink().GetFiles().GetName() != "" || b.spec.GetFollow() != nil
-	if crowded && usersCode && !keepsBatches && len(b.flow.columns) > 0 {
+	if b.isCrowded() && !keepsBatches && len(b.flow.columns) > 0 {
 		b.begin(b.partitioned(b.forwarded()), b.flow)
 		b.spreadAnswer = true
 	}

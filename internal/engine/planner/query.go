@@ -69,7 +69,6 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 		b.gather()
 	}
 	if d.PrefixLimit == nil && !d.PerMicroBatch {
-		b.leaveSharedCalls()
 		b.leaveCrowdedStage()
 	}
 	tables := b.relations(d)

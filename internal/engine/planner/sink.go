@@ -18,8 +18,8 @@ func (b *builder) sink(ctx context.Context) error {
 			return err
 		}
 	}
-	if files != nil && files.GetName() == "" && !files.GetSingle() {
-		b.leaveSharedCalls()
+	if files != nil && !files.GetSingle() && b.flow.format == pb.Format_FORMAT_ARROW {
+		b.leaveCrowdedStage()
 	}
 	want := b.resultFormat(files != nil)
 	if b.flow.varies && want != pb.Format_FORMAT_JSON && files.GetName() == "" {

@@ -175,6 +175,15 @@ func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 	}
 }
 
+func TestAFailedValueSparesTheOthersOnItsLine(t *testing.T) {
+	w := moodyWorld(t, "", map[string]string{"in.jsonl": `{"n":1}
+{"n":500}{"n":2}
+{"n":3} {"n":501} {"n":4}
+`})
+	got := w.run("", "run", "--python", "moody.py:each", "--retries", "0", "--max-bad", "2", "in.jsonl")
+	w.want(got, 1, "line\n1\n2\n3\n4\n", "2 bad records")
+}
+
 func TestEverySlotCallsTheFunction(t *testing.T) {
 	t.Parallel()
 	lines := formatEach("%d\n", 0, 2000)

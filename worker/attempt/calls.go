@@ -21,6 +21,7 @@ import (
 type calling struct {
 	*batch
 	source *source.Reader
+	stopAt source.Located // the record before which the batch has stopped
 
 	mu     sync.Mutex
 	unread []*processor.BadRecord
@@ -32,6 +33,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	rules := processor.CallRules{
 		Retries: int(planned.GetRetries()), For: c.lease.GetCallFor().AsDuration(), Futile: futile,
 		MayStop: planned.GetMayStop() && c.source.MayLocate(c.lease.GetSplits()),
+		Locate:  func(mark processor.Mark) bool { return c.locate(ctx, mark) },
 	}
 	if c.lease.GetLastCall() {
 		rules.Retries = 0
@@ -55,7 +57,18 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	if !rules.MayStop {
 		return nil
 	}
-	return c.settle(ctx, report, in)
+	return c.settle(report, in)
+}
+
+// locate sets stopAt, and reports whether the record has a position of its own. If the file can't be read,
+// the batch's own reader reports that.
+func (c *calling) locate(ctx context.Context, mark processor.Mark) bool {
+	var err error
+	c.stopAt = source.Located{From: mark.Index, To: mark.Index + 1}
+	if splits := c.lease.GetSplits(); len(splits) > 0 {
+		c.stopAt, err = c.source.Locate(ctx, splits, mark)
+	}
+	return err == nil
 }
 
 // stoppable returns links in which the calling step may end the batch early.
@@ -93,18 +106,14 @@ func (c *calling) hold(bad *processor.BadRecord) error {
 }
 
 // settle counts the bytes and the unreadable records up to the batch's end, or up to its stop.
-func (c *calling) settle(ctx context.Context, report processor.CallReport, in processor.Input) error {
+func (c *calling) settle(report processor.CallReport, in processor.Input) error {
 	var bytes int64
 	for _, part := range in.Parts {
 		bytes += part.Bytes
 	}
 	if mark := report.Stop; mark != nil {
-		at := source.Located{From: mark.Index, To: mark.Index + 1}
+		at := c.stopAt
 		if splits := c.lease.GetSplits(); len(splits) > 0 {
-			var err error
-			if at, err = c.source.Locate(ctx, splits, *mark); err != nil {
-				return err
-			}
 			c.forgetFrom(*mark, splits[at.Split+1:])
 		}
 		start := c.lease.GetRange().GetFrom()

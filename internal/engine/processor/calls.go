@@ -16,7 +16,8 @@ import (
 // A step makes one call at a time, in the order of its input:
 //
 //  1. It calls Begin when it has the first record. It reports the start of a process with Loaded.
-//  2. When Left is over, it calls HandBack for the next record, finishes its output, and returns nil.
+//  2. When Left is over, it calls HandBack for the next record. If that succeeds, it finishes its output,
+//     and returns nil.
 //  3. It drops the output of a failed call, and repeats the call up to Retries times, after a Pause.
 //     Then it calls Retried and, if no call succeeded, GiveUp.
 //
@@ -34,6 +35,9 @@ type CallRules struct {
 	Timeout time.Duration
 	// MayStop means that the batch can end before any record of the step.
 	MayStop bool
+	// Locate reports whether a record has a position of its own, which a stop needs. After one that has
+	// none, the batch runs to its end. Nil accepts every record.
+	Locate func(Mark) bool
 	// For is the time after which a batch that may stop starts no further call; 0 for no limit.
 	For time.Duration
 	// Futile counts the stage's records in a row whose calls all failed in an instant. It may be nil.
@@ -44,7 +48,8 @@ type CallRules struct {
 type callNotes struct {
 	mu      sync.Mutex
 	report  CallReport
-	retryAt time.Time // the end of the latest pause
+	retryAt time.Time   // the end of the latest pause
+	refused atomic.Bool // Locate has refused a record
 }
 
 // CallReport says how the calls of a batch went so far.
@@ -128,7 +133,7 @@ func (c *Calls) Left() (left time.Duration, limited bool) {
 	if left = rules.For; !r.Began.IsZero() {
 		left += r.Loading - r.LoadingFirst - time.Since(r.Began)
 	}
-	return left, rules.MayStop && rules.For > 0
+	return left, rules.For > 0 && c.mayStop()
 }
 
 // Overdue reports whether the batch should hand its remaining records back.
@@ -137,8 +142,24 @@ func (c *Calls) Overdue() bool {
 	return limited && left <= 0
 }
 
-// HandBack ends an overdue batch before a record that has had no call.
-func (c *Calls) HandBack(next Mark) { c.locked(func() { c.report.Stop = &next }) }
+// HandBack ends an overdue batch before a record that has had no call. It returns false if the batch
+// can't end there, and the step then continues.
+func (c *Calls) HandBack(next Mark) bool { return c.stop(next, nil) }
+
+func (c *Calls) mayStop() bool { return c.Rules().MayStop && !c.refused.Load() }
+
+// stop ends the batch before a record, and reports whether that is possible.
+func (c *Calls) stop(at Mark, failure *Failure) bool {
+	if !c.mayStop() {
+		return false
+	}
+	if c.rules.Locate != nil && !c.rules.Locate(at) {
+		c.refused.Store(true)
+		return false
+	}
+	c.locked(func() { c.report.Stop, c.report.Failure = &at, failure })
+	return true
+}
 
 // Repeated counts records that had more than one call. Unlike Retried, it leaves the pauses alone.
 func (c *Calls) Repeated(records int64) { c.locked(func() { c.report.Repeated += records }) }
@@ -191,8 +212,7 @@ func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 	switch c := a.Calls; {
 	case c == nil:
 		return failure
-	case c.rules.MayStop: // the coordinator sets the record aside, so that it can be retried alone
-		c.locked(func() { c.report.Stop, c.report.Failure = &at, failure })
+	case c.stop(at, failure): // the coordinator sets the record aside, so that it can be retried alone
 		return ErrStopped
 	case a.MaySkip:
 		return a.Skip(bad)

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -9,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 const (
@@ -131,7 +133,8 @@ func (r *Reader) Locate(ctx context.Context, splits []*pb.Split, mark processor.
 	return before, ErrNoPosition
 }
 
-// ErrNoPosition means that a record has no position of its own, as beyond the estimated end of a file.
+// ErrNoPosition means that a record has no position of its own: it lies beyond the estimated end of its
+// file, or shares its line with another JSON value.
 var ErrNoPosition = errors.New("the batch can't end at this record")
 
 // locateText returns the positions of the record at an offset of a split's file.
@@ -139,7 +142,11 @@ func (r *Reader) locateText(ctx context.Context, s *pb.Split, offset int64) (fro
 	errFound := errors.New("found")
 	numbered, index := r.numbered(s.GetSource()), s.GetFrom()
 	from, to = -1, s.GetTo()
-	err = r.eachText(ctx, s, 0, func(record Record) error {
+	textBytes := 0
+	if r.input.Format == pb.Format_FORMAT_JSON {
+		textBytes = int(r.input.MaxRecordBytes)
+	}
+	err = r.eachText(ctx, s, textBytes, func(record Record) error {
 		at := record.Offset
 		if numbered || index == s.GetFrom() {
 			at = index
@@ -151,6 +158,9 @@ func (r *Reader) locateText(ctx context.Context, s *pb.Split, offset int64) (fro
 			to = at
 			return errFound
 		case record.Offset <= offset && offset <= record.Offset+record.Size:
+			if hasSeveralValues(record.Start) {
+				return ErrNoPosition
+			}
 			from = at
 		}
 		return nil
@@ -162,4 +172,11 @@ func (r *Reader) locateText(ctx context.Context, s *pb.Split, offset int64) (fro
 		return 0, 0, ErrNoPosition
 	}
 	return from, to, nil
+}
+
+// hasSeveralValues reports whether a line of JSON goes on after its first value.
+func hasSeveralValues(line []byte) bool {
+	values := reader.Dialect{Format: reader.JSON, Documents: true}
+	line = bytes.TrimSpace(line)
+	return len(line) > 0 && values.End(line, true) < len(line)
 }

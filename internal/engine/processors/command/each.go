@@ -85,8 +85,8 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 	a := r.attempt
 	a.Calls.Begin()
 	mayHandBack := r.firstPID != 0 && a.Calls.Rules().MayStop
-	if mayHandBack && a.Calls.Overdue() {
-		return r.handBack(it)
+	if mayHandBack && a.Calls.Overdue() && r.handBack(it) {
+		return processor.ErrStopped
 	}
 	err := r.runWithRetries(ctx, it)
 	switch failed, ok := errors.AsType[failedRun](err); {
@@ -94,8 +94,8 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 		err = r.giveUp(it, failed.Failure)
 	case err == nil:
 		err = r.output.pass()
-	case mayHandBack && ctx.Err() == nil: // keep the finished runs, and let the next batch meet the error
-		return r.handBack(it)
+	case mayHandBack && ctx.Err() == nil && r.handBack(it): // keep the finished runs, and let the next batch meet the error
+		return processor.ErrStopped
 	}
 	if err == nil {
 		r.index++
@@ -108,10 +108,7 @@ func (r *runs) mark(record *processor.BadRecord) processor.Mark {
 	return processor.Mark{Index: r.index, File: record.File, Offset: record.Offset}
 }
 
-func (r *runs) handBack(it item) error {
-	r.attempt.Calls.HandBack(r.mark(it.record()))
-	return processor.ErrStopped
-}
+func (r *runs) handBack(it item) bool { return r.attempt.Calls.HandBack(r.mark(it.record())) }
 
 func (r *runs) giveUp(it item, failure *processor.Failure) error {
 	bad := it.record()

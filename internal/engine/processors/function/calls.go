@@ -42,8 +42,7 @@ func callEach[R any](ctx context.Context, e *env, read reader[R], results result
 
 func (c *caller[R]) call(record R) error {
 	c.sincePulse++
-	if c.careful = c.sincePulse <= carefulCalls; c.careful && c.index > 0 && c.Calls.Overdue() {
-		c.Calls.HandBack(c.mark())
+	if c.careful = c.sincePulse <= carefulCalls; c.careful && c.index > 0 && c.Calls.Overdue() && c.Calls.HandBack(c.mark()) {
 		return processor.ErrStopped
 	}
 	err := c.try(record)

@@ -283,7 +283,7 @@ class parse:
 }
 
 func TestACrashOfASharedProcessBlamesItsRecord(t *testing.T) {
-	f := module(t, prologue+`
+	const text = `
 import asyncio
 calls, again = [], os.path.exists(__file__)
 open(__file__, "w")
@@ -293,12 +293,16 @@ async def parse(line):
     await asyncio.sleep(0.05)
     if "crash" in calls: os._exit(9)
     return line
-`, nil)
-	rules := processor.CallRules{Retries: 1, MayStop: true}
-	var other sync.WaitGroup
-	other.Go(func() { f.under(rules).yields(words("good"), "good") })
-	f.under(rules).yields(words("crash"), "").stopped(0, 100, "status 9")
-	other.Wait()
+`
+	for retries := range 2 {
+		f := module(t, prologue+text, nil)
+		f.most = 1
+		rules := processor.CallRules{Retries: retries, MayStop: true}
+		var other sync.WaitGroup
+		other.Go(func() { f.under(rules).yields(words("good"), "good") })
+		f.under(rules).yields(words("crash"), "").stopped(0, 100, "status 9")
+		other.Wait()
+	}
 }
 
 func TestClassesAndArguments(t *testing.T) {
@@ -359,6 +363,23 @@ func TestBatchesHaveTheirSizeAndAreHalved(t *testing.T) {
 		t.Errorf("got %v", failure)
 	}
 	b.logged("call a", 3)
+}
+
+func TestABatchThatIsEmptyByChanceFailsNothing(t *testing.T) {
+	needs(t, "pyarrow")
+	f := module(t, prologue+"def parse(t): say('called'); raise ValueError('no samples')", &pb.PythonOptions{Batches: true})
+	for position, calls := range []int{1, 0} {
+		b := f.under(processor.CallRules{Retries: 3, MayStop: true, For: time.Second})
+		b.a.Position = int64(position)
+		b.yields(words(""), "").logged("called", calls)
+	}
+}
+
+func TestABatchContinuesWhereItCantStop(t *testing.T) {
+	f := module(t, "def parse(line): return str(int(line))", nil)
+	f.most = 1
+	rules := processor.CallRules{MayStop: true, For: time.Nanosecond, Locate: func(processor.Mark) bool { return false }}
+	f.under(rules).yields(words("1 2 x 3"), "1 2 3")
 }
 
 func TestFormatsOfBatches(t *testing.T) {

@@ -45,6 +45,7 @@ type process struct {
 // answer is the answer to one request. Its fields are valid when done is closed.
 type answer struct {
 	request   uint32
+	second    bool // it was made while another was open, or had ruined the process
 	done      chan struct{}
 	forgotten chan struct{}
 	results   spool
@@ -64,9 +65,17 @@ func (p *process) expect(attempt *processor.Attempt) *answer {
 	defer p.mu.Unlock()
 	p.requests++
 	a := &answer{request: p.requests, done: make(chan struct{}), forgotten: make(chan struct{}), results: spool{tempDir: attempt.TempDir}}
+	a.second = len(p.open) > 0 || p.retired.Load()
 	p.open[a.request] = a
 	p.failOpen()
 	return a
+}
+
+// overlaps reports whether a request has not had the process to itself.
+func (p *process) overlaps(a *answer) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return a.second || p.requests != a.request
 }
 
 // failOpen answers the open requests if the process has ended. The caller holds mu.

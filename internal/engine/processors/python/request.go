@@ -44,6 +44,7 @@ type fault struct {
 	printed           string      // the end of the process's standard error
 	exit              *pb.Failure // set after a crash
 	lost              int         // good calls before this one whose results ended with the process
+	shared            bool        // a shared process has ended or hangs, and another call may be the cause
 }
 
 func newFault(kind faultKind, reason, traceback string) *fault {
@@ -176,7 +177,7 @@ func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
 				return nil, nil
 			}
 		}
-		f.lost = p.cursor(end - b.next)
+		f.lost, f.shared = p.cursor(end-b.next), t.sharesProcess && !t.alone && p.overlaps(a)
 		return t.explain(f), nil
 	}
 }

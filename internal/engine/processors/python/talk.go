@@ -57,13 +57,12 @@ func (t *talk) run() error {
 func (t *talk) callBlock(b *block) error {
 	t.attempt.Calls.Begin()
 	err := t.finish(b, 0)
-	if err == nil && b.len() == 0 && t.takesWholeBatch() { // the result may have columns, or a total
-		err = t.callBatch(b, 0)
+	if err == nil && b.len() == 0 && t.takesWholeBatch() {
+		err = t.callEmpty(b)
 	}
 	for err == nil && b.next < b.len() {
 		switch {
-		case t.finished > 0 && t.attempt.Calls.Overdue():
-			t.attempt.Calls.HandBack(t.mark(b))
+		case t.finished > 0 && t.attempt.Calls.Overdue() && t.attempt.Calls.HandBack(t.mark(b)):
 			err = processor.ErrStopped
 		case t.options.GetBatches():
 			err = t.callBatch(b, b.len())
@@ -75,6 +74,19 @@ func (t *talk) callBlock(b *block) error {
 	}
 	if err == nil {
 		t.attempt.Read(0, b.partBytes)
+	}
+	return err
+}
+
+// callEmpty calls a function of batches without records, because its result may have columns or a total.
+// But a batch that is sized by time is empty by chance, and many models refuse an empty table. So only
+// the first such batch asks, in case that all are empty, and its call may fail.
+func (t *talk) callEmpty(b *block) (err error) {
+	switch {
+	case t.attempt.Calls.Rules().For == 0:
+		err = t.callBatch(b, 0)
+	case t.attempt.Position == 0:
+		_, err = t.request(b, 0)
 	}
 	return err
 }
@@ -172,21 +184,23 @@ func (t *talk) settle(b *block, f *fault) error {
 	return err
 }
 
-// retry repeats a failed call. It returns the last fault, or nil if a call succeeded.
+// retry repeats a failed call. It returns the last fault, or nil if a call succeeded. A fault that
+// another call may have caused is never the last one.
 func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 	calls := t.attempt.Calls
 	retries := calls.Rules().Retries
-	for n := 1; n <= retries && f != nil && f.kind != faultBad; n++ {
+	again := retries > 0 || f.shared && t.mayRepeat()
+	for n := 1; again && f.kind != faultBad; n++ {
 		if err := t.pause(calls.Pause(n)); err != nil {
 			return nil, err
 		}
 		b.repeats = max(b.repeats, end)
-		if n == retries && f.kind == faultCrash && t.sharesProcess {
+		if n >= retries && (f.shared || f.kind == faultCrash && t.sharesProcess) {
 			f, err = t.requestAlone(b, end)
 		} else {
 			f, err = t.request(b, end)
 		}
-		if f == nil || n == retries {
+		if again = f != nil && (n < retries || f.shared); !again {
 			calls.Retried(0, f == nil) // finish counts the records
 		}
 	}

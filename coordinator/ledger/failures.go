@@ -295,6 +295,9 @@ func (l *Ledger) failJobBy(t *task, reason string) {
 	}
 	k, last := t.work, &t.lastErr
 	fault := &facts.Fault{Class: last.class, Reason: reason, Detail: last.failure, Spent: t.spent >= k.job.attempts() || k.job.overBudget()}
+	if t.lastCall && k.calls().GetRetries() == 0 { // this failure wasn't counted as a retry
+		fault.Spent = false
+	}
 	t.describeIn(fault)
 	if first := l.firstCause(t); first != nil {
 		fault.Class, fault.Detail, fault.Attempt = first.Class, first.Detail, 1

@@ -178,6 +178,23 @@ func (a *app) untilSignal() (context.Context, func()) {
 	return ctx, func() { cancel(nil) }
 }
 
+// untilHangup returns a context that is also cancelled when the terminal closes, except under nohup.
+func untilHangup(parent context.Context) (context.Context, func()) {
+	ctx, cancel := context.WithCancelCause(parent)
+	hangups := make(chan os.Signal, 1)
+	if !signal.Ignored(syscall.SIGHUP) {
+		signal.Notify(hangups, syscall.SIGHUP)
+	}
+	go func() {
+		select {
+		case by := <-hangups:
+			cancel(interrupted{by})
+		case <-ctx.Done():
+		}
+	}()
+	return ctx, func() { signal.Stop(hangups); cancel(nil) }
+}
+
 // errStuck is the error of abandonAfter.
 var errStuck = errors.New("it was still blocked after the signal")
 

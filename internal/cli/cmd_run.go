@@ -207,6 +207,9 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	if o.Args, o.Continues = a.runArgs, a.saved; o.Continues != nil && o.Store != "" {
 		return usage("a saved run can't move to a store: leave out --store or --continue")
 	}
+	job.report.overwrite = job.report.overwrite || a.saved.Wrote(job.report.file)
+	ctx, stop := untilHangup(ctx)
+	defer stop()
 	r, err := a.reporterFor(ctx, nil, job)
 	if err != nil {
 		return err

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -113,6 +114,8 @@ func TestContinueAfterAChange(t *testing.T) {
 		"function": {python, "f.py", "def f(x): return 'new'\n", "keep", "old\nnew\n"},
 		"module":   {python, "helper.py", "def g(x): return 'new'\n", "keep", "old\nnew\n"},
 		"script":   {script, "f.sh", "echo new\n", "restart", "new\nnew\n"},
+		"bare":     {[]string{"--command", "sh -e job"}, "job", "echo new\n", "keep", "a\nnew\n"},
+		"-m":       {[]string{"--command", "python3 -B -m m"}, "m.py", "print('new')\n", "keep", "new\n"},
 		"input":    {script, "2.txt", "a longer line\n", "keep", "a\na longer line\n"},
 	} {
 		for _, store := range []string{"", "store"} {
@@ -122,6 +125,7 @@ func TestContinueAfterAChange(t *testing.T) {
 				}
 				w := newWorld(t, map[string]string{
 					"1.txt": "a\n", "2.txt": "b\n", "f.sh": "grep a\n", "f.py": "import helper\ndef f(x): return helper.g(x)\n",
+					"job": "grep a\n", "m.py": "assert input() == 'a'\n",
 					"helper.py": "def g(x):\n    assert x == 'a'\n    return 'old'\n",
 				})
 				args := append(saving("--store="+store, "-j", "1", "--retries", "0", "?.txt"), test.args...)
@@ -142,4 +146,74 @@ func TestContinueRepeatsOnlyFailedRuns(t *testing.T) {
 	w.write("fixed", "")
 	w.want(w.run("", w.continuing(first, "-j", "2")...), 0, "", ": 3 runs")
 	w.wantText("ran", "1\n2\n3\n2\n")
+}
+
+func TestContinueRefusesShiftedRecords(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "a\nb\nc\n"})
+	first := w.run("", saving("--each-line", "--shell", "--command", "echo {} | grep -v b", "a.txt", "-o", "o.txt")...)
+	keep := w.continuing(first, "--if-changed", "keep")
+	w.write("a.txt", "a\nc\n")
+	w.want(w.run("", keep...), 1, "", "from 3 to 2")
+	w.write("a.txt", "a\nfixed\nc\n")
+	w.want(w.run("", keep...), 0, "")
+	w.wantText("o.txt", "a\nfixed\nc\n")
+}
+
+func TestContinueReplacesOnlyItsOwnFile(t *testing.T) {
+	w := newWorld(t, map[string]string{"other.txt": "precious"})
+	first := w.run("", saving("--command", "expr {}", "-o", "o.txt", ":::", "1", "0")...)
+	for _, name := range []string{"other.txt", "o.txt"} {
+		w.write(name, "precious")
+		w.run("", w.continuing(first, "-o", name)...)
+		w.wantText(name, "precious")
+	}
+}
+
+func TestARefusedRunKeepsTheSavedOne(t *testing.T) {
+	w := newWorld(t, nil)
+	args := saving("--command", "test {} = 1 -o -e fixed", "-o", "out/", ":::", "1", "2")
+	first := w.run("", args...)
+	w.run("", args...) // the folder is not empty
+	w.write("fixed", "")
+	w.want(w.run("", w.continuing(first)...), 0, "")
+}
+
+func TestAnInterruptedRetryLeavesNoFiles(t *testing.T) {
+	w := newWorld(t, nil)
+	first := w.run("", saving("--shell", "--command", "test {} = 1 || { test -e running || exit 1; "+hangs+"; }", "-o", "out/", ":::", "1", "2")...)
+	cmd, _, _ := w.started(w.continuing(first)...)
+	cmd.Process.Signal(syscall.SIGINT)
+	cmd.Wait() // the error only reports the signal
+	if left, _ := filepath.Glob(filepath.Join(w.dir, "_millrace*")); len(left) > 0 {
+		t.Errorf("left behind: %v", left)
+	}
+}
+
+// A signal from the terminal also ends the reader of standard output.
+func TestASignalSavesARunInAPipeline(t *testing.T) {
+	for _, by := range []os.Signal{syscall.SIGINT, syscall.SIGHUP} {
+		if by == syscall.SIGHUP && signal.Ignored(by) {
+			continue
+		}
+		t.Run(by.String(), func(t *testing.T) {
+			w := newWorld(t, twoFiles)
+			const program = `grep a && exec seq 50000; trap 'echo >running' TERM; echo running >running; while :; do sleep 1 & wait || exit; done`
+			cmd, stdout, stderr := w.started(saving("-j", "1", "--shell", "--command", program, "?.txt")...)
+			fifo, err := os.OpenFile(filepath.Join(w.dir, "running"), os.O_RDWR, 0)
+			if err != nil {
+				t.Fatal(err)
+			}
+			stdout.Read(make([]byte, 1)) // the rest doesn't fit in the pipe
+			cmd.Process.Signal(by)
+			fifo.Read(make([]byte, 1)) // the signal has arrived
+			fifo.Close()
+			stdout.(*os.File).Close()
+			w.continuing(w.outcomeOf(cmd, cmd.Wait(), &bytes.Buffer{}, stderr))
+		})
+	}
+}
+
+func TestAFailedRunIsNoRetry(t *testing.T) {
+	w := newWorld(t, twoFiles)
+	w.want(w.run("", "run", "-j", "1", "--retries", "0", "--command", "grep -q a {}", "?.txt"), 1, "", ", 0 retries")
 }

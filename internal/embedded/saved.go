@@ -23,9 +23,9 @@ type Remains struct {
 	Store   store.Store
 }
 
-// Save is Close for a cluster whose job is to be continued. The job's uncommitted output files stay.
-func (c *Cluster) Save() (Remains, error) {
-	c.saving.Store(true)
+// Save is Close for a cluster whose job is to be continued. With keepFiles, its uncommitted output files stay.
+func (c *Cluster) Save(keepFiles bool) (Remains, error) {
+	c.saving.Store(keepFiles)
 	if err := c.Close(); err != nil {
 		return Remains{}, err
 	}

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -79,7 +80,9 @@ func codeFiles(stage *pb.Stage) (files []string) {
 		words = []string{path}
 	}
 	folders := append(filepath.SplitList(os.Getenv("PYTHONPATH")), ".")
-	for _, word := range words {
+	scripts := interpreted(words, folders)
+	files = append(files, scripts...)
+	for _, word := range slices.Concat(words, scripts) {
 		if program, err := exec.LookPath(word); err == nil {
 			files = append(files, program)
 		}
@@ -88,6 +91,30 @@ func codeFiles(stage *pb.Stage) (files []string) {
 				files = append(files, path)
 			}
 		}
+	}
+	return files
+}
+
+var interpreter = regexp.MustCompile(`^((ba|da|k|z)?sh|source|[gm]?awk|python|pypy|perl|ruby|node|php|lua|julia|Rscript)[0-9.]*$`)
+
+// interpreted returns the files that the interpreters in a command may run, whatever their extensions, as
+// in "sh job" or "python -m job". It searches the folders for modules.
+func interpreted(words, folders []string) (files []string) {
+	awaitsScript := false
+	for i, word := range words {
+		switch {
+		case !awaitsScript:
+		case strings.HasPrefix(word, "-"):
+			continue
+		case words[i-1] == "-m":
+			top, _, _ := strings.Cut(word, ".")
+			for _, folder := range folders {
+				files = append(files, slices.DeleteFunc(moduleFiles(filepath.Join(folder, top)), func(file string) bool { return filepath.Ext(file) != ".py" })...)
+			}
+		default:
+			files = append(files, word)
+		}
+		awaitsScript = interpreter.MatchString(filepath.Base(word))
 	}
 	return files
 }
@@ -156,7 +183,7 @@ func (r *run) checkChanges(before, now fingerprint, ifChanged string) (restart b
 		r.notef("%s: finished batches keep their results, and the new code runs the rest", haveChanged(code))
 	}
 	if r.editedInput = before.Input != now.Input; r.editedInput {
-		r.notef("the input has changed: new files and changes to finished records are ignored; lines that were added or removed shift the rest of their file")
+		r.notef("the input has changed: new files and changes to finished records are ignored; each record must still be at its place in its file")
 	}
 	return false, nil
 }

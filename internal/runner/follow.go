@@ -111,7 +111,7 @@ func (r *run) readResult(calls context.Context, job *pb.Job) error {
 func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 	switch {
 	case r.Output != nil && r.Output.Err() != nil:
-		return fmt.Errorf("write the result: %w", r.Output.Err())
+		return orInterrupted(ctx, fmt.Errorf("write the result: %w", r.Output.Err()))
 	case job.GetState() == pb.JobState_JOB_STATE_CANCELLED:
 		return orInterrupted(ctx, cancelledError(job))
 	case job.GetState() == pb.JobState_JOB_STATE_FAILED:

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -55,7 +56,7 @@ func (r *run) runSaving(ctx context.Context, local Local, config embedded.Config
 		defer time.AfterFunc(fingerprintAfter, func() { s.fingerprint() }).Stop()
 		err = r.runOnce(ctx, cluster.Alive())
 	}
-	return cmp.Or(err, s.close(cluster))
+	return cmp.Or(err, s.close(cluster, ctx.Err() != nil))
 }
 
 // prepare configures the cluster to continue the earlier run, or else removes obsolete saved runs.
@@ -74,9 +75,7 @@ func (s *savingRun) prepare(config *embedded.Config) error {
 		config.RetainBytes = maxQueryResult
 	}
 	if s.earlier == nil {
-		if folder, err := savedFolder(); err == nil {
-			pruneSaved(folder, maxSavedBytes, m.Output) // an earlier run's files would block the output folder
-		}
+		s.prune(sink.HasStaging(m.Output)) // an earlier run's files would block the output folder
 		return nil
 	}
 	switch restart, err := s.compare(); {
@@ -100,6 +99,17 @@ func (s *savingRun) prepare(config *embedded.Config) error {
 		s.spec.Sink.Files.Folder = folder
 	}
 	return nil
+}
+
+// prune removes the expired saved runs and, if asked, those with this run's output folder.
+func (s *savingRun) prune(sameOutput bool) {
+	output := ""
+	if sameOutput {
+		output = s.manifest.Output
+	}
+	if folder, err := savedFolder(); err == nil {
+		pruneSaved(folder, maxSavedBytes, output)
+	}
 }
 
 // compare checks the job against the earlier run, and reports whether it must start again.
@@ -156,14 +166,17 @@ func (s *savingRun) resume(ctx, calls context.Context) error {
 }
 
 // close stops the cluster. It saves the job if that is worthwhile, and removes a finished earlier run.
-func (s *savingRun) close(cluster *embedded.Cluster) error {
+func (s *savingRun) close(cluster *embedded.Cluster, interrupted bool) error {
 	job := s.latest.Load()
+	if isDone(job) && s.earlier == nil && s.manifest.Output != "" {
+		s.prune(true)
+	}
 	worked := job.GetStats().GetBatchesDone() > 0 && time.Since(s.started) > cmp.Or(s.local.SaveAfter, DefaultSaveAfter)
 	switch finished := isDone(job) && !s.undelivered && (!job.GetRetriable() || s.local.AllowBad); {
 	case finished && s.earlier != nil:
 		return cmp.Or(cluster.Close(), s.earlier.remove())
 	case finished || !api.Ended(job.GetState()):
-	case s.earlier == nil && (!worked || errors.Is(s.Output.Err(), syscall.EPIPE)):
+	case s.earlier == nil && (!worked || errors.Is(s.Output.Err(), syscall.EPIPE) && !interrupted): // Ctrl-C also ends a pipe's reader
 	case len(s.copies) > 0:
 		s.notef("this run can't be continued, because its input is a pipe or standard input")
 	default:
@@ -180,10 +193,12 @@ func (s *savingRun) save(cluster *embedded.Cluster, job *pb.Job) error {
 		m.Fingerprint.Input = s.earlier.Fingerprint.Input
 	}
 	if s.readsResult() && s.summary.GetOutput() != nil { // the next run replaces this run's file
-		m.Args = slices.Insert(slices.Clone(m.Args), 0, "--overwrite")
+		m.Written = fileVersion(s.summary.GetOutput().GetPath())
+	} else if s.local.Continues != nil {
+		m.Written = s.local.Continues.Written
 	}
 	id, _, _ := strings.Cut(job.GetId(), "-")
-	remains, err := cluster.Save()
+	remains, err := cluster.Save(!isDone(job))
 	if err == nil {
 		err = writeSaved(id, m, remains)
 	}

@@ -43,6 +43,8 @@ type manifest struct {
 	Fingerprint fingerprint
 	// Job is the job's ID. Output is the absolute path of its output folder, if it has one.
 	Job, Output string
+	// Written is the fileVersion of the output file that the run has written, if any.
+	Written string
 }
 
 // SavedRun is a saved run that this process has locked.
@@ -133,6 +135,12 @@ func (s *SavedRun) decode(name string, to any) error {
 
 func (s *SavedRun) damaged(err error) error {
 	return fmt.Errorf("%s is damaged (%v): start the job again", s.file.Name(), err)
+}
+
+// Wrote reports whether a file holds the run's partial result, which its continuation may replace. The run
+// may be nil.
+func (s *SavedRun) Wrote(path string) bool {
+	return s != nil && s.Written != "" && s.Written == fileVersion(path)
 }
 
 // Close unlocks the run.

@@ -130,7 +130,9 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	var damage atomic.Pointer[store.Damage]
 	ctx = store.WatchDamage(remote.WithLease(ctx, r.Proof(lease)), &damage)
 	lease, job, err := r.complete(ctx, lease, job)
-	lease = r.withEdits(lease, job)
+	if err == nil && r.ReadsEdited {
+		lease, err = r.withEdits(ctx, lease, job)
+	}
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
 	if err == nil {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"os"
 	"path/filepath"
 	"strings"
 
@@ -139,4 +140,10 @@ func (f *Folder) save(staging string) error {
 		return missingIsNil(err)
 	}
 	return f.roots.RemoveAll(kept)
+}
+
+// HasStaging reports whether a folder on this machine holds a job's uncommitted files.
+func HasStaging(folder string) bool {
+	found, _ := fs.Glob(os.DirFS(folder), stagingPrefix+"*") // the pattern is valid
+	return len(found) > 0
 }

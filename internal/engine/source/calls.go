@@ -65,6 +65,16 @@ func setRecords(f *pb.Fragment, records int64) {
 	f.Numbered, f.Whole, f.Records, f.Extent = true, false, records, max(records, 1)
 }
 
+// CheckCount fails if an edited file has more or fewer records than Number has counted.
+func (r *Reader) CheckCount(ctx context.Context, f *pb.Fragment) error {
+	records, _, err := r.count(ctx, f, math.MaxInt64)
+	if err == nil && records != f.GetRecords() {
+		return processor.Fatal("the number of records in %s has changed from %d to %d, so some could be skipped or repeated: "+
+			"correct records in their place, or use --if-changed restart", f.GetPath(), f.GetRecords(), records)
+	}
+	return err
+}
+
 // count counts the records in about the first most bytes of a file, and returns the bytes that it took.
 func (r *Reader) count(ctx context.Context, f *pb.Fragment, most int64) (records, bytes int64, err error) {
 	in, err := r.openNumbered(ctx, &pb.Split{To: f.GetExtent(), Source: f})

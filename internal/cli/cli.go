@@ -343,11 +343,30 @@ Exit statuses:
 	return root
 }
 
-// flagsOfOtherTools maps the flags of other tools to their Millrace equivalents. For example, -j maps
-// to --slots.
-var flagsOfOtherTools = map[string]string{
-	"j": "slots", "jobs": "slots", "o": "json", "output": "json", "server": "join",
-	"csv": "output-format", "json": "output-format", "markdown": "output-format", // DuckDB writes these with one dash
+// habit is the answer to some flags of other tools.
+type habit struct {
+	typed  string // the flags' names, separated by spaces
+	ours   string // the habit applies to the commands that have this flag
+	advice string // empty if that flag is the equivalent
+}
+
+// flagsOfOtherTools lists the flags that users know from other tools. The first row that applies counts.
+var flagsOfOtherTools = []habit{
+	{"jobs P max-procs", "concurrency", "use -j N (--concurrency)"},
+	{"j jobs", "slots", ""},
+	{"o output", "json", ""},
+	{"server", "join", ""},
+	{"csv json markdown", "output-format", ""}, // DuckDB writes these with one dash
+	{"k keep-order", "command", "leave it out; outputs always keep the input's order"},
+	{"0 null", "command", "name the files with a pattern such as '**/*.txt', or pipe into: xargs -0 millrace run --command PROGRAM :::"},
+	{"bar eta progress", "command", "leave it out; a terminal shows progress unless you add --quiet"},
+	{"joblog", continueFlag, "--store FOLDER saves progress, and --dead-letters FILE lists the failed runs"},
+	{"resume resume-failed", continueFlag, "use --store FOLDER from the first run on; the same command then runs only the failed and unfinished work"},
+	{"halt", "command", "--max-bad 0 stops at the first failure, and --max-bad N allows N"},
+	{"colsep", "command", "use --each-line --format csv --csv-delimiter , --csv-header=false, with {1} and {2} for the columns"},
+	{"n max-args", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch-records N for several"},
+	{"batch-size", "command", "use --python-batches --size N for a Python function, or --batch-records N for a program"},
+	{"dry-run", "explain", ""},
 }
 
 // suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" if err
@@ -358,8 +377,10 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 		return ""
 	}
 	for _, typed := range []string{unknown.GetSpecifiedShortnames(), unknown.GetSpecifiedName()} {
-		if ours := flagsOfOtherTools[typed]; ours != "" && cmd.Flags().Lookup(ours) != nil {
-			return ": did you mean --" + ours + "?"
+		for _, h := range flagsOfOtherTools {
+			if slices.Contains(strings.Fields(h.typed), typed) && cmd.Flags().Lookup(h.ours) != nil {
+				return ": " + cmp.Or(h.advice, "did you mean --"+h.ours+"?")
+			}
 		}
 	}
 	var names []string

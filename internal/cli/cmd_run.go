@@ -69,13 +69,13 @@ const runExample = `  # Count requests by status
   millrace run 'logs/*.csv' --table users=users.csv \
     --sql 'SELECT * FROM input JOIN users USING (user_id)'
 
-  # Count the words in each file, four files at a time
-  millrace run -j 4 --command 'wc -w' 'books/**/*.txt'
-
   # Run a program for each file, for each line, and for each combination
   millrace run --command 'convert {} -resize 50% small/{/}' 'photos/*.jpg'
   millrace run --each-line -j 50 --command 'curl -s {}' urls.txt
   millrace run --command './simulate {1} {2}' ::: 1 2 3 ::: small large
+
+  # Count the words in each file, four files at a time
+  millrace run -j 4 --command 'wc -w' 'books/**/*.txt'
 
   # Write one output file per input file
   millrace run --shell --command 'sort | uniq -c' 'books/**/*.txt' \
@@ -109,6 +109,11 @@ func (a *app) runCommand() *cobra.Command {
 		if err := job.parse(args); err != nil {
 			return err
 		}
+		if o.dryRun {
+			if err := a.makeDryRun(job, o); err != nil {
+				return err
+			}
+		}
 		return a.run(cmd.Context(), job, o)
 	}
 	return cmd
@@ -118,11 +123,13 @@ func (a *app) runCommand() *cobra.Command {
 type runOptions struct {
 	runner.Local
 	gpuDevices string
+	dryRun     bool
 }
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
 	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
+	f.BoolVar(&o.dryRun, "dry-run", false, "print the command for each file, line or value without running it")
 	f.StringVar(&o.Store, "store", "", "save progress in this `folder` or bucket URL, so the same command continues after a failure or an interruption")
 	f.StringVar(&o.Key, "key", "", "identify the job in --store by this `text` instead of by its settings")
 	f.String(continueFlag, "", "continue the run that has printed this `ID`; it needs no other arguments")
@@ -183,7 +190,7 @@ func (j *newJob) parse(args []string) (err error) {
 }
 
 // reporterFor creates the reporter for a new job's progress and outcome. It opens the destination of
-// the job's result. It also warns about likely mistakes, such as a pipe in --command without --shell.
+// the job's result. It also warns about likely mistakes, such as a variable in --command without --shell.
 // A job with such a mistake could succeed with a wrong result.
 func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*reporter, error) {
 	r, err := a.newReporter(ctx, conn, job.Spec, &job.report)

@@ -62,7 +62,7 @@ func cutFlag(args []string, name string) (rest []string, value string, found boo
 func continueCommand(id string) string {
 	program := os.Args[0]
 	if strings.ContainsAny(program, " \t\n'\"`$&|;<>()[]{}*?!#~\\") {
-		program = "'" + strings.ReplaceAll(program, "'", `'\''`) + "'"
+		program = shellQuoted(program)
 	}
 	return program + " run --continue " + id
 }

@@ -97,7 +97,7 @@ func TestRunsThatAreNotSaved(t *testing.T) {
 	}
 	w.run("", append([]string{"run"}, logging(w.dir)...)...) // it is short
 	piped := w.run("a\nb\n", saving("-j", "1", "--retries", "0", "--batch-records", "1", "--command", "grep a", "-", "-o", "o.txt")...)
-	w.want(piped, 1, "", "can't be continued")
+	w.want(piped, 1, "", "can't be continued", "save the input to a file")
 	if left := w.savedRuns(); len(left) > 0 {
 		t.Errorf("saved runs: %v", left)
 	}

@@ -30,7 +30,7 @@ var runGroups = []flagGroup{
 	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single", "compression", "row-group-size"}},
 	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "input-compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, continueFlag, ifChangedFlag, "save-after", "store", "key"}},
-	{"Inspect the job", []string{"explain", "stats", "events", "quiet", "name", "help"}},
+	{"Inspect the job", []string{"explain", "dry-run", "stats", "events", "quiet", "name", "help"}},
 	{"Run a program (--command)", []string{"each-line", "shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
 	{"Call a Python function (--python)", []string{"python-arg", "threads", "python-batches", "size", "python-format", "python-interpreter"}},
 	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},

@@ -41,7 +41,10 @@ var (
 // shows all of its own flags, except --pki and --tls-*.
 var commonFlags = map[string][]commonFlag{
 	"millrace run": slices.Concat(jobFlagsInBrief, []commonFlag{
-		{"slots", "run this many batches at once"},
+		{"each-line", "run the program once for each line"},
+		{"concurrency", "run this many programs or calls at once"},
+		{"retries", "retry a failure this many times"},
+		{"timeout", "stop a run or call after this time, as in 30s"},
 		{"quiet", "hide progress and the summary"},
 	}),
 	"millrace describe": {

@@ -110,7 +110,7 @@ func TestUsageErrorsSuggestAFix(t *testing.T) {
 		{[]string{"rum"}, "did you mean rm or run?"},
 		{[]string{"job.yaml"}, "millrace run job.yaml"},
 		{[]string{"status"}, "did you mean get?"},
-		{[]string{"run", "-j4"}, "did you mean --slots?"},
+		{[]string{"worker", "-j4"}, "did you mean --slots?"},
 		{[]string{"run", "-json", "SELECT 1"}, "did you mean --output-format?"},
 		{[]string{"-c", "SELECT 1"}, "millrace run QUERY"},
 		{[]string{"run", "books"}, "millrace describe"},
@@ -121,7 +121,7 @@ func TestUsageErrorsSuggestAFix(t *testing.T) {
 	} {
 		w.want(w.run("", test.args...), 2, "", test.stderr)
 	}
-	w.want(w.run("", "run", "--command", "echo a | cat", "books/a.txt"), 0, "a | cat\n", `"|"`, "--shell")
+	w.want(w.run("", "run", "--command", "echo a | cat", "books/a.txt"), 2, "", `"|"`, "--shell")
 	w.want(w.run("", "run", "-q", "--shell", "--command", "echo a | cat", "books/a.txt"), 0, "a\n")
 }
 

@@ -162,6 +162,9 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 			return fmt.Errorf("read the job's bad records: %w", err)
 		}
 		letter.File = cmp.Or(r.copies[letter.GetFile()], letter.GetFile())
+		if f := letter.GetFailure(); f != nil {
+			f.Message = r.withNames(f.Message)
+		}
 		r.emit(&pb.Event{Kind: &pb.Event_DeadLetter{DeadLetter: letter}})
 	}
 	return nil

@@ -2,6 +2,7 @@ package runner
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -151,17 +152,33 @@ func createCopy(path string) (*os.File, error) {
 // restoreNames edits a job's failure and bad records: it replaces the path of each temporary copy with
 // the input name that the user gave, such as /dev/stdin.
 func (r *run) restoreNames(job *pb.Job) {
+	if len(r.copies) == 0 {
+		return
+	}
 	f := job.GetFailure()
-	for path, name := range r.copies {
-		if f != nil {
-			f.Message, f.Detail = strings.ReplaceAll(f.Message, path, name), strings.ReplaceAll(f.Detail, path, name)
-		}
-		for _, bad := range slices.Concat(f.GetBadRecords(), job.GetStats().GetSkipped()) {
-			if bad.File == path {
-				bad.File = name
+	if f != nil {
+		f.Message, f.Detail = r.withNames(f.Message), r.withNames(f.Detail)
+	}
+	if stats := job.GetStats(); stats != nil {
+		stats.Retrying = r.withNames(stats.Retrying)
+		for _, slow := range stats.GetSlow() {
+			slow.SlowRecord = r.withNames(slow.SlowRecord)
+			if place := slow.GetPlace(); place != nil {
+				place.File = r.withNames(place.File)
 			}
 		}
 	}
+	for _, bad := range slices.Concat(f.GetBadRecords(), job.GetStats().GetSkipped()) {
+		bad.File, bad.Reason = cmp.Or(r.copies[bad.File], bad.File), r.withNames(bad.Reason)
+	}
+}
+
+// withNames replaces the paths of temporary copies in a text with the names that the user gave.
+func (r *run) withNames(text string) string {
+	for path, name := range r.copies {
+		text = strings.ReplaceAll(text, path, name)
+	}
+	return text
 }
 
 // redirectedFile returns the path of the file that standard input is redirected from. The file must be a

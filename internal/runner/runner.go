@@ -17,6 +17,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/millrace/millrace/api"
@@ -139,6 +140,10 @@ func (r *run) emitActivity(activity *pb.Activity) {
 }
 
 func (r *run) emitProgramOutput(entry *pb.LogEntry) {
+	if text := r.withNames(entry.GetText()); text != entry.GetText() {
+		entry = proto.CloneOf(entry) // the worker may still use the entry
+		entry.Text = text
+	}
 	r.emit(&pb.Event{Kind: &pb.Event_ProgramOutput{ProgramOutput: entry}})
 }
 

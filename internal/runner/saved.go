@@ -178,7 +178,7 @@ func (s *savingRun) close(cluster *embedded.Cluster, interrupted bool) error {
 	case finished || !api.Ended(job.GetState()):
 	case s.earlier == nil && (!worked || errors.Is(s.Output.Err(), syscall.EPIPE) && !interrupted): // Ctrl-C also ends a pipe's reader
 	case len(s.copies) > 0:
-		s.notef("this run can't be continued, because its input is a pipe or standard input")
+		s.notef("this run can't be continued, because its input is a pipe or standard input: next time, save the input to a file, and name that file")
 	default:
 		return s.save(cluster, job)
 	}

@@ -221,6 +221,14 @@ func (s *storedRun) resume(ctx context.Context) error {
 		}
 		job, s.retried = retry.GetJob(), true
 		s.latest.Store(job)
+		if n := retry.GetRecords(); n > 0 {
+			unit := "failed record"
+			if api.HasRuns(s.spec, api.RunsPerRecord) || api.HasRuns(s.spec, api.RunsPerFile) {
+				unit = "failed run"
+			}
+			s.notef("continuing an earlier run: %s tried again", view.Count(n, unit+" is", unit+"s are"))
+			return nil
+		}
 	}
 	if done := job.GetStats().GetBatchesDone(); done > 0 {
 		s.notef("continuing an earlier run: %s done", view.Count(done, "batch is", "batches are"))

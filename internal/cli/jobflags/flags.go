@@ -246,7 +246,21 @@ func parseMaxBad(s string) (string, error) {
 
 func parseDuration(s string) (protoreflect.Message, error) {
 	d, err := api.ParseDuration(s)
+	if err != nil && bareNumber.MatchString(s) {
+		err = fmt.Errorf("%w: for seconds, write %ss", err, s)
+	}
 	return durationpb.New(d).ProtoReflect(), err
+}
+
+// bareNumber matches a number without a unit.
+var bareNumber = regexp.MustCompile(`^\d*\.?\d+$`)
+
+func parseDelay(s string) (protoreflect.Message, error) {
+	d, err := parseDuration(s)
+	if err != nil {
+		err = fmt.Errorf("%w\n%s", err, delayHint)
+	}
+	return d, err
 }
 
 func parseUnsigned[T uint32 | uint64](s string) (T, error) {

@@ -4,6 +4,7 @@
 package jobflags
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -79,8 +80,12 @@ func (f *Flags) ParseInput(paths []string) (*Job, error) {
 func (f *Flags) finish(job *Job) (*Job, error) {
 	spec := job.Spec
 	f.apply(spec)
-	if f.anyGiven("each-line") && api.LacksInput(spec) && stdinHasData() {
+	if f.anyGiven("each-line", "python", "function") && api.LacksInput(spec) && stdinHasData() {
 		ensureSource(spec).Stdin = true
+	}
+	job.Warning = cmp.Or(job.Warning, f.delayWarning(spec))
+	if err := listToLines(spec); err != nil {
+		return nil, err
 	}
 	if err := takeCopy(job); err != nil {
 		return nil, err
@@ -97,10 +102,25 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if spec.GetTimeZone() == "" {
 		spec.TimeZone = localTimeZone()
 	}
-	if faults := append(api.Check(spec), checkTimeZone(spec.GetTimeZone())...); len(faults) > 0 {
+	faults := slices.Concat(api.Check(spec), checkTimeZone(spec.GetTimeZone()), checkOperators("stages", spec.GetStages()))
+	if len(faults) > 0 {
 		return nil, f.translate(job.Query.placed(faults))
 	}
 	return job, nil
+}
+
+// delayHint is for users of GNU parallel, whose --delay is the pause between two runs.
+const delayHint = "--delay only postpones the job's start: to space out runs or calls, use --rate, such as --rate 30/m for one every 2s"
+
+// delayWarning returns delayHint if the user may have meant --rate.
+func (f *Flags) delayWarning(spec *pb.JobSpec) string {
+	if !f.anyGiven("delay") || f.anyGiven("rate") || spec.GetFollow() != nil {
+		return ""
+	}
+	if f.anyGiven("command", "python", "function") {
+		return delayHint
+	}
+	return ""
 }
 
 // stdinHasData reports whether standard input is a pipe or a file, and not a terminal.
@@ -135,6 +155,8 @@ func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 			"or one of --sql, --command, --python and --function; to look at files, use millrace describe\nSee: %s --help", f.cmd.CommandPath())
 	case !api.LacksInput(spec):
 		return checkQueryInputs(context.Background(), spec)
+	case stdinHasData():
+		return errors.New("no input: add - to read standard input, or name files, folders or patterns")
 	}
 	return errors.New("no input: name files, folders or patterns, or - for standard input")
 }

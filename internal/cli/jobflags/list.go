@@ -147,12 +147,12 @@ func (f *Flags) batching() {
 	f.field("batch-records", "batch.records", "put this many records in each batch")
 	f.field("batch-bytes", "batch.bytes", "put about this much data in each batch")
 	f.field("batch-files", "batch.files", "put up to this many whole files in each batch")
-	f.field("delay", "delay", "wait until input is this old before processing it, counted from the job's start")
+	flag(f, "delay", "delay", "time", "wait until input is this old before processing it, counted from the job's start", parseDelay)
 }
 
 func (f *Flags) limits() {
-	f.field("retries", "retries", "retry a failed batch this many times (default 3)")
-	f.field("timeout", "limits.batch_timeout", "stop a batch attempt that runs longer than this")
+	f.field("retries", "retries", "retry a failed call or batch this many times (default 3; a program's runs with ::: or --each-line are repeated only with this flag)")
+	f.field("timeout", "limits.batch_timeout", "stop a call, a run or a batch attempt that runs longer than this")
 	f.text("rate", "limits.rate", "N/s", "start at most this many calls or runs in the whole job, such as 100/s, 3000/m or 500/h")
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
 	f.maxBad()

@@ -1,6 +1,8 @@
 package jobflags
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -43,6 +45,26 @@ func flagNamed(cmd *cobra.Command, arg string) *pflag.Flag {
 	}
 	if len(arg) == 2 && arg[0] == '-' {
 		return cmd.Flags().ShorthandLookup(arg[1:])
+	}
+	return nil
+}
+
+// listToLines turns the list of a job that begins with a function into lines of text, one for each value.
+func listToLines(spec *pb.JobSpec) error {
+	s, stages := spec.GetSource(), spec.GetStages()
+	if len(s.GetLists()) == 0 || len(stages) == 0 {
+		return nil
+	}
+	switch values := s.Lists[0].GetValues(); {
+	case !isPython(stages[0]) && stages[0].GetFunction() == "":
+	case len(s.Lists) > 1:
+		return errors.New("a function takes one list after :::, so put the combinations in a CSV file")
+	case len(values) == 0:
+		return errors.New("no input: no value follows :::")
+	case strings.ContainsAny(strings.Join(values, ""), "\r\n"):
+		return errors.New("a function gets each value after ::: as one line: put values with line breaks in a CSV or JSON file")
+	default:
+		s.Lists, s.Records, s.Format = nil, values, cmp.Or(s.Format, pb.Format_FORMAT_LINES)
 	}
 	return nil
 }

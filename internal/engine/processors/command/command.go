@@ -7,6 +7,8 @@
 package command
 
 import (
+	"sync/atomic"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
@@ -17,7 +19,7 @@ import (
 func New(step *pb.CommandStep, in *box.Box) processor.Step {
 	p := newProgram(step, in)
 	if step.GetEach() {
-		return each{p}
+		return each{p, new(atomic.Bool)}
 	}
 	if step.GetOptions().GetWarm() {
 		return &warm{program: p}

@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -16,11 +18,14 @@ import (
 )
 
 // each runs one process for each record or file, by the rules of processor.Calls.
-type each struct{ *program }
+type each struct {
+	*program
+	logged *atomic.Bool // the first retry was logged
+}
 
 // runs is the state of one batch of runs.
 type runs struct {
-	*program
+	each
 	attempt *processor.Attempt
 	in      processor.Input
 	output  *runOutput
@@ -40,7 +45,7 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 		return err
 	}
 	defer empty.Close()
-	r := &runs{program: e.program, attempt: a, in: in, output: newRunOutput(e.program, a, out)}
+	r := &runs{each: e, attempt: a, in: in, output: newRunOutput(e.program, a, out)}
 	r.launch = launch{stdin: empty, mark: newMark()}
 	defer r.close()
 	for _, part := range in.Parts {
@@ -139,6 +144,9 @@ func (r *runs) runWithRetries(ctx context.Context, it item) error {
 			}
 			return err
 		}
+		if a.Log != nil && !r.logged.Swap(true) {
+			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.Excerpt([]byte(values.Describe()), slowBytes)))
+		}
 		select {
 		case <-time.After(calls.Pause(retries + 1)):
 			a.Number++ // for MILLRACE_ATTEMPT
@@ -215,5 +223,5 @@ func (r *runs) await(ctx context.Context, proc *process, values placeholder.Valu
 	}
 }
 
-// slowBytes is how much of the values of a slow run is shown.
+// slowBytes is how much of the values of a slow or failed run is shown.
 const slowBytes = 200

@@ -73,17 +73,19 @@ class Results:
 
     def take(self, result):
         """Adds the value that a call has returned."""
-        if is_record(result):
+        if is_record(result) or is_number(result):
             self.add(result)
         elif isinstance(result, list) or hasattr(result, "__next__"):
             for row in result:
                 self.add(row)
         elif result is not None:
-            raise Refused("it returned a value of type %s; return a dict, a str or None, or yield them: %s" % (type_name(result), shown(result)))
+            raise Refused("it returned a value of type %s; return a dict, a str, a number or None, or yield them: %s" % (type_name(result), shown(result)))
 
     def add(self, row):
         if type(row) is not dict and not is_record(row):
-            raise Refused("it gave a value of type %s; a record is a dict or a str: %s" % (type_name(row), shown(row)))
+            if not is_number(row):
+                raise Refused("it gave a value of type %s; a record is a dict, a str or a number: %s" % (type_name(row), shown(row)))
+            row = {"value": row}
         try:
             self.pickler.dump(shortened(row) if self.reduced else row)
         except Exception as error:
@@ -101,6 +103,11 @@ class Results:
             self.pickled.seek(0)
             self.pickled.truncate()
         return self.sent
+
+
+def is_number(value):
+    """Reports whether a value is one number or bool, also a Decimal or one of numpy's."""
+    return hasattr(value, "__float__") and not hasattr(value, "__len__")
 
 
 def unwritable(row, error):

@@ -97,12 +97,12 @@ def parse(line):
     return result
 `, nil)
 	for python, parts := range map[string][]string{
-		`5`:                                  {"it returned a value of type int", "return a dict, a str or None"},
+		`{5}`:                                {"it returned a value of type set", "return a dict, a str, a number or None"},
 		`(1, 2)`:                             {"a value of type tuple"},
 		`{"a": {"b": object()}}`:             {"a value of type object can't be written", "{'a': {'b': <object"},
 		`{"a": int}`:                         {"a value of type type can't be written"},
 		`{"a": bytearray}`:                   {"a type is no value"},
-		`[{"a": 1}, 7]`:                      {"a value of type int; a record is a dict or a str: 7"},
+		`[{"a": 1}, {7}]`:                    {"a value of type set; a record is a dict, a str or a number: {7}"},
 		`{"a": "\ud800"}`:                    {"half of a surrogate pair"},
 		`(lambda d: d.update(d=d) or d)({})`: {"cyclic"},
 		`exit(3)`:                            {"SystemExit: 3"},

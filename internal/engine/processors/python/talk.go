@@ -231,6 +231,10 @@ func (t *talk) logFirst(f *fault, b *block, from, end int) {
 		if end-from == 1 {
 			where = format.Where(b.place(from))
 		}
-		t.attempt.Log(fmt.Appendf(nil, "%s\n%s", t.message(f, where), f.traceback))
+		message := t.message(f, where)
+		if t.attempt.Calls.Rules().Retries > 0 {
+			message += "; trying again"
+		}
+		t.attempt.Log(fmt.Appendf(nil, "%s\n%s", message, f.traceback))
 	}
 }

@@ -1,0 +1,50 @@
+package cli
+
+import (
+	"math"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// printWords is a shell script that prints its arguments as a command line, with quotes where needed.
+const printWords = `space=
+for word do
+	case $word in ''|*[!A-Za-z0-9_./:=,@%+-]*)
+		rest=$word word=
+		while after=${rest#*\'}; [ "$after" != "$rest" ]; do
+			word=$word${rest%%\'*}"'\''" rest=$after
+		done
+		word="'$word$rest'"
+	esac
+	printf %s "$space$word"
+	space=' '
+done
+echo`
+
+// makeDryRun changes a job so that it prints its commands to standard output. The job then runs none of
+// them, and leaves the outputs and the saved progress of real runs alone.
+func (a *app) makeDryRun(job *newJob, o *runOptions) error {
+	spec, stage := job.Spec, job.Spec.GetStages()[0]
+	switch {
+	case a.saved != nil:
+		return usage("--dry-run can't show the rest of a saved run: add it to the first command, without --continue")
+	case len(spec.GetStages()) > 1 || api.RunsOf(spec, stage) == api.RunsPerBatch:
+		return usage("--dry-run needs one --command with {}, ::: or --each-line: for other jobs, --explain shows the plan")
+	case stage.GetCommandOptions().GetShell():
+		return usage(`--dry-run can't expand a script, because its values are variables: to see them in place, leave out --shell and write --command "echo 'SCRIPT'"`)
+	}
+	spec.Stages = []*pb.Stage{{
+		Reads:          stage.GetReads(),
+		Processor:      &pb.Stage_Command{Command: "sh -c " + shellQuoted(printWords) + " sh " + stage.GetCommand()},
+		CommandOptions: &pb.CommandOptions{EachLine: stage.GetCommandOptions().GetEachLine()},
+	}}
+	spec.Sink, spec.Limits, spec.Delay = nil, nil, nil
+	job.report = reportOptions{quiet: true, explain: job.report.explain}
+	o.Store, o.Key, o.IfChanged, o.SaveAfter = "", "", "", math.MaxInt64
+	return nil
+}
+
+// shellQuoted returns a text as one word of a shell command.
+func shellQuoted(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }

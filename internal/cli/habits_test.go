@@ -1,0 +1,60 @@
+package cli
+
+import (
+	"os/exec"
+	"strings"
+	"testing"
+)
+
+func TestShellOperatorsNeedAShellOrQuotes(t *testing.T) {
+	w := newWorld(t, nil)
+	for _, command := range []string{"echo {}; echo done", "cat <{} >out", "echo 'a'&&true", "echo $(basename {})"} {
+		w.want(w.runProgram(command, ":::", "a"), 2, "", "add --shell", "quote")
+	}
+	w.want(w.runProgram(`echo \; '|' "\">"`, ":::", "a;"), 0, "; | \"> a;\n")
+}
+
+func TestHabitsOfGNUParallelGetHints(t *testing.T) {
+	w := newWorld(t, nil)
+	for typed, hint := range map[string]string{
+		"-k": "input's order", "-0": "xargs -0", "-P4": "--concurrency", "--halt now": "--max-bad 0",
+		"--batch-size 8": "--python-batches --size", "--timeout 3": "3s", "--delay 0.3": "--rate",
+	} {
+		w.want(w.runProgram("echo", strings.Fields(typed+" ::: a")...), 2, "", hint)
+	}
+	w.want(w.run("", "run", "--delay", "1ms", "--command", "echo", ":::", "a"), 0, "a\n", "--rate")
+	w.want(w.run("a\n", "run", "--command", "cat"), 2, "", "add - ")
+}
+
+func TestDryRunOnlyPrints(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/a.txt": "", "in/it's $x.txt": ""})
+	w.want(w.runProgram("rm {} ''", "--dry-run", "in/*.txt", "-o", "in/out/", "--store", "in/state"), 0, "rm in/a.txt ''\nrm 'in/it'\\''s $x.txt' ''\n")
+	w.want(w.runProgram("nowhere -n", "--dry-run", "-o", "in/out.txt", ":::", "a b", ":::", "c"), 0, "nowhere -n 'a b' c\n")
+	w.want(w.runProgram("rm {}", "--dry-run", "--shell", "in/a.txt"), 2, "", "echo 'SCRIPT'")
+	w.want(w.runProgram("cat", "--dry-run", "in/a.txt"), 2, "", "--explain")
+	if files := w.list("in"); len(files) != 2 {
+		t.Errorf("the files have changed: %q", files)
+	}
+}
+
+func TestPythonTakesListsAndPipes(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	w := newWorld(t, map[string]string{"f.py": "def size(x): return len(x)\ndef odd(x): yield int(x) % 2 == 1\n"})
+	w.want(w.run("", "run", "--python", "f.py:size", ":::", `{"a":1}`, "", "007"), 0, "value\n7\n0\n3\n")
+	w.want(w.run("", "run", "--python", "f.py:size", ":::", "a", ":::", "b"), 2, "", "one list")
+	w.want(w.run("1\n2\n", "run", "--python", "f.py:odd"), 0, "value\ntrue\nfalse\n")
+	got := w.run("x\n", "run", "--retries", "1", "--python", "f.py:odd")
+	if w.want(got, 1, "", "; trying again"); strings.Contains(got.stderr, "%2F") {
+		t.Errorf("an internal path is shown:\n%s", got.stderr)
+	}
+}
+
+func TestRepeatedRunsAreAnnounced(t *testing.T) {
+	w := newWorld(t, map[string]string{"a": ""})
+	args := []string{"run", "--store", "state", "--retries", "1", "--command", "test -e", ":::", "a", "b"}
+	w.want(w.run("", args...), 1, "", "status 1 (input: b); trying again")
+	w.write("b", "")
+	w.want(w.run("", args...), 0, "", "1 failed run is tried again")
+}

@@ -28,7 +28,8 @@ func (k *work) calls() *pb.Calls {
 // sizedByCalls reports whether callPace sizes the stage's batches.
 func (k *work) sizedByCalls() bool {
 	c := k.plan.GetCut()
-	return k.calls() != nil && k.hasRecords() && c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles()
+	bySpeed := c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles()
+	return bySpeed && k.calls() != nil && k.hasRecords()
 }
 
 // mayStop reports whether the stage's batches may end early.

@@ -59,6 +59,9 @@
 //   - Which records count as repeated? withRepeats in calls.go.
 //   - Which leases share a slot? needsNoSlot, inviteGuests in guests.go.
 //   - Which positions does a stage over records have? countRecords in state/graph.go.
+//   - When may a job with a rate make its next call? permit in rate.go.
+//   - Does a worker have the cores and GPUs for a batch? room.go.
+//   - Which job keeps its loaded processes? chooseWarm in warm.go.
 //   - How many batches does an exchange get? batches in cut/partitions.go.
 //   - Which outputs does a batch read? inputs in reads.go.
 //   - When are a stage's outputs deleted? release in state/graph.go, dropReleased in reads.go.

@@ -136,7 +136,10 @@ func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 
 // spreads reports whether a batch covers its stage, and is large enough to use several slots.
 func (l *Ledger) spreads(t *task) bool {
-	return t.lone() && !t.work.mayStop() && (t.work.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
+	if t.work.mayStop() { // it makes one call at a time
+		return false
+	}
+	return t.lone() && (t.work.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
 }
 
 // takesFreeSlots reports whether a batch that spreads gets all free slots of its worker. Those

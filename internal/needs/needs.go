@@ -78,7 +78,7 @@ func OfSpec(s *pb.Stage) *pb.Needs {
 	return &pb.Needs{Cpus: s.GetCpus(), MilliGpus: uint32(math.Floor(s.GetGpus()*float64(Whole) + inexact)), Labels: s.GetLabels()}
 }
 
-// Sum is what one lease of a stage needs.
+// Sum is the total needs of one lease of a stage.
 type Sum struct {
 	// CPUs counts only the cores that steps ask for; it may be 0.
 	CPUs   int

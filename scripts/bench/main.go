@@ -57,6 +57,7 @@ func main() {
 	list := flag.Bool("list", false, "list the benchmarks")
 	attacked := flag.String("attack", "", "act as hostile clients of this `server` (used by crowd)")
 	flag.Parse()
+	os.Setenv("XDG_STATE_HOME", filepath.Join(b.folder, "state")) // runs keep nothing in the user's own folder
 	var err error
 	switch {
 	case *attacked != "":

@@ -98,7 +98,7 @@ func checkStage(p *pb.Plan, n int, s *pb.StagePlan) error {
 		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", end-first, first, Count(p))
 	case Partitioned(s) && (s.Partitions < 1 || s.Partitions > api.MaxPartitions):
 		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, api.MaxPartitions)
-	case OverRecords(s) && (len(s.Reads) == 0 || s.Reads[0].Table != "" || s.Reads[0].Mode != pb.ReadMode_READ_MODE_FORWARD):
+	case OverRecords(s) && !forwardsInput(s):
 		return errors.New("reads records: its first read must forward them")
 	case !within(s.Calls.GetPositions(), 0, maxPositions) || s.Calls.GetRetries() > api.MaxRetries:
 		return errors.New("makes calls of an impossible size, or repeats them too often")
@@ -114,6 +114,11 @@ func checkStage(p *pb.Plan, n int, s *pb.StagePlan) error {
 		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.GetSize(), api.MaxBatches)
 	}
 	return nil
+}
+
+// forwardsInput reports whether a stage's first read gives each record to the first step of one batch.
+func forwardsInput(s *pb.StagePlan) bool {
+	return len(s.Reads) > 0 && s.Reads[0].Table == "" && s.Reads[0].Mode == pb.ReadMode_READ_MODE_FORWARD
 }
 
 // onePositionEach reports whether a cut makes a batch of each position.

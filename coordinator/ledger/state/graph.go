@@ -206,7 +206,7 @@ func (j *Job) release(current int) {
 	for n := again; n < len(j.Stages); n++ {
 		for _, r := range plan.Reads(j.Plan, n) {
 			for _, from := range r.Stages {
-				read[from] = read[from] || n >= current || int(from) < again // a retry makes the later ones anew
+				read[from] = read[from] || n >= current || int(from) < again // a retry runs the later ones again
 			}
 		}
 	}

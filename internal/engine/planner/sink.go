@@ -76,13 +76,18 @@ func (b *builder) sink(ctx context.Context) error {
 	} else if want == pb.Format_FORMAT_ARROW {
 		last.Output, last.Exports = pb.OutputKind_OUTPUT_KIND_ARROW, true
 	}
+	b.settleStages()
+	return nil
+}
+
+// settleStages settles the cuts of the source, and puts the stages into the plan.
+func (b *builder) settleStages() {
 	for _, stage := range b.stages {
 		if scansInput(stage) {
 			b.settleCut(stage)
 		}
 	}
 	b.plan.Stages = b.stages
-	return nil
 }
 
 // commit returns a stage for one phase of the commit of files.

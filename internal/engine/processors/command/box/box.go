@@ -38,7 +38,7 @@ type Config struct {
 	Env Names
 	// Read lists additional folders, files and devices that programs may read.
 	Read []string
-	// Programs lists the files and folders of allowed programs. Programs may read those that exist.
+	// Programs lists the files and folders of allowed programs. Programs may read them if they exist.
 	Programs []string
 	// Cache is the parent of the users' cache folders; empty for none.
 	Cache string

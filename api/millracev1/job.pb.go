@@ -451,7 +451,7 @@ type JobSpec struct {
 	Batch *Batching `protobuf:"bytes,5,opt,name=batch,proto3" json:"batch,omitempty"`
 	// Wait this long after submission; in a stream, until each record is this old.
 	Delay *durationpb.Duration `protobuf:"bytes,6,opt,name=delay,proto3" json:"delay,omitempty"`
-	// Retries of a failed call or batch. Default: 3.
+	// Retries of a failed call or batch. Default: 3; 0 for the runs over `lists` or with `each_line`.
 	Retries *uint32 `protobuf:"varint,7,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
 	// Limits on time, memory and failures.
 	Limits *Limits `protobuf:"bytes,8,opt,name=limits,proto3" json:"limits,omitempty"`
@@ -747,7 +747,7 @@ type Source struct {
 	Compression Compression `protobuf:"varint,6,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
 	// The CSV dialect.
 	Csv *Csv `protobuf:"bytes,7,opt,name=csv,proto3" json:"csv,omitempty"`
-	// The longest record; at most 1 GiB. Default: 16 MiB.
+	// The longest record; at most 1 GiB. Default: 16 MiB; 256 MiB for the format files.
 	MaxRecordBytes *int64 `protobuf:"varint,8,opt,name=max_record_bytes,json=maxRecordBytes,proto3,oneof" json:"max_record_bytes,omitempty"`
 	// Allow CSV files with different columns, and match them by name. Other formats always are.
 	UnionByName bool `protobuf:"varint,9,opt,name=union_by_name,json=unionByName,proto3" json:"union_by_name,omitempty"`

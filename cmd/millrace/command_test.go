@@ -140,7 +140,7 @@ func TestCommandsThatSayMuch(t *testing.T) {
 	if peak := w.stats("stats.json").GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)
 	}
-	got := w.run("run", "--retries", "0", "--stats", "errors.json", "--shell", "--command", fmt.Sprintf("yes error | head -c %d >&2; exit 1", size/4), "a.txt")
+	got := w.run("run", "-q", "--retries", "0", "--stats", "errors.json", "--shell", "--command", fmt.Sprintf("yes error | head -c %d >&2; exit 1", size/4), "a.txt")
 	w.fails(got, "exited with status 1", "  | error")
 	if peak := w.stats("errors.json").GetLocal().GetPeakMemoryBytes(); peak > 256<<20 || len(got.stderr) > 32<<10 {
 		t.Errorf("%d bytes of memory, %d of errors", peak, len(got.stderr))

@@ -372,6 +372,9 @@ var flagsOfOtherTools = []habit{
 // suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" if err
 // is another kind of error, or if cmd has no similar flag.
 func suggestFlag(cmd *cobra.Command, err error) string {
+	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && invalid.GetFlag().Shorthand+invalid.GetValue() == "json" {
+		return "; with -json, did you mean --output-format?"
+	}
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
 		return ""

@@ -47,7 +47,7 @@ func TestFunctions(t *testing.T) {
 	got := w.run("", "run", "-q", "--function", "words", "--output-format", "csv", "books")
 	w.want(got, 0, "key,value\nfive,1\nfour,1\none,1\nseven,1\nsix,1\nthree,1\ntwo,1\n")
 	w.want(w.run("", "run", "--function", "panics", "books/a.txt", "--retries", "0"), 1, "", "the job failed", "oh no", "  | ")
-	w.want(w.run("", "run", "--function", "nobody", "books/a.txt"), 1, "", "nobody", "forever, panics, upper, words")
+	w.want(w.run("", "run", "--function", "nobody", "books/a.txt"), 1, "", "nobody", "forever, moody, panics, upper, words")
 }
 
 func TestSQLWritesWhatWasAskedFor(t *testing.T) {
@@ -378,7 +378,7 @@ func (w *world) list(folder string) []string {
 func TestStats(t *testing.T) {
 	w := newWorld(t, books)
 	got := w.run("", "run", "--command", "cat", "--stats", "stats.json", "books")
-	line := regexp.MustCompile(`(?m)^done in \S+: 4 records, 34 B, 0 retries$`)
+	line := regexp.MustCompile(`(?m)^done in \S+: 3 files, 34 B, 0 retries$`)
 	if !line.MatchString(got.stderr) {
 		t.Errorf("summary: %s", got.stderr)
 	}

@@ -41,7 +41,7 @@ func TestPythonResultsInUnusualJobs(t *testing.T) {
 		"in/1.txt": "1\n", "in/2.txt": "2.5\n", "f.py": "def f(line): return {'n': eval(line)}\n", "bad.txt": "x\n",
 		"job.yaml": "source: {files: [in]}\nbatch: {files: 1}\nstages: [{python: 'f.py:f'}, {sql: FROM batch}]\n",
 	})
-	w.want(w.run("", "run", "-q", "--python", "f.py:f", "--retries", "0", "--max-bad", "5", "bad.txt"), 1, "", "no batch succeeded", "mark them with BadRecord")
+	w.want(w.run("", "run", "-q", "--python", "f.py:f", "--retries", "0", "--max-bad", "5", "bad.txt"), 1, "", "no call succeeded", "mark them with BadRecord")
 	needSQL(t)
 	w.want(w.run("", "run", "-q", "job.yaml"), 0, "n\n1\n2.5\n")
 }

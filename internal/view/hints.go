@@ -83,6 +83,8 @@ func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
 			return "--max-bad applies only while the input is read, and this stage runs after a join, group or sort: " +
 				"check the values in an earlier stage, or use TRY(...) in a query"
 		}
+	case strings.HasPrefix(f.GetMessage(), "no call succeeded"):
+		return "if all these records are really bad, let a function mark them with BadRecord, or let a program skip them"
 	case spec.GetLimits().GetMaxBad() != "" && strings.HasPrefix(f.GetMessage(), "no batch succeeded"):
 		return "--max-bad sets failing records aside only once a batch has succeeded; if the first records are really bad, " +
 			"let a function mark them with BadRecord, or let a program skip them"

@@ -299,6 +299,7 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 		case IsLargeArray(f.Type):
 			lost = "has arrays so large that a query reads them as lists"
 		case IsTensor(f): // see WithShapes
+			lost = "is read as a flat array, and may lose its shape as a tensor"
 		case extension != "" && !isGeometry(f):
 			lost = fmt.Sprintf("is read as %s, without its type %.60q", kindOf(name), extension)
 		}

@@ -28,6 +28,7 @@ type report struct {
 	attempt *processor.Attempt
 	line    []byte // the line that is not yet complete
 	tail    []byte // at least the last maxDetail bytes of other lines
+	unsent  []byte // other lines of the latest read, which go to the log together
 	buffer  []byte
 }
 
@@ -62,6 +63,7 @@ func (r *report) follow(pipe *os.File) {
 	defer r.mu.Unlock()
 	if len(r.line) > 0 {
 		r.takeLine()
+		r.log()
 	}
 }
 
@@ -107,6 +109,14 @@ func (r *report) take(text []byte) {
 			r.takeLine()
 		}
 	}
+	r.log()
+}
+
+func (r *report) log() {
+	if len(r.unsent) > 0 && r.attempt.Log != nil {
+		r.attempt.Log(r.unsent)
+	}
+	r.unsent = r.unsent[:0]
 }
 
 func (r *report) takeLine() {
@@ -115,10 +125,7 @@ func (r *report) takeLine() {
 	if bytes.HasPrefix(line, []byte(reportPrefix)) && r.parse(strings.TrimSpace(string(line[len(reportPrefix):]))) {
 		return
 	}
-	if r.attempt.Log != nil {
-		r.attempt.Log(line)
-	}
-	r.tail = append(r.tail, line...)
+	r.unsent, r.tail = append(r.unsent, line...), append(r.tail, line...)
 	if len(r.tail) > 2*maxDetail {
 		r.tail = append(r.tail[:0], r.tail[len(r.tail)-maxDetail:]...)
 	}

@@ -202,7 +202,8 @@ func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*
 		r.close()
 		return nil, err
 	}
-	r.note(view.CommandHint(job.Spec), true)
+	hint := view.CommandHint(job.Spec)
+	r.note(hint, hint != view.InjectionHint)
 	return r, nil
 }
 

@@ -16,6 +16,8 @@ func TestAwkwardNamesAreJustFiles(t *testing.T) {
 	w := newWorld(t, map[string]string{"-rf": "1\n2\n", "a b;$(x).jpg": "3\n"})
 	w.want(w.runProgram("cat {}", "*"), 0, "1\n2\n3\n")
 	w.want(w.runProgram(`cat {} | cmp - '{}' && cat "{/}"`, "--shell", "*"), 0, "1\n2\n3\n")
+	w.want(w.runProgram("echo x", ":::", "-rf", "-5"), 0, "x ./-rf\nx -5\n")
+	w.want(w.runProgram("sh -c 'echo {}'", "-q", ":::", "a"), 0, "a\n", "can run commands")
 	w.want(w.runProgram("echo {#} {.}", "*"), 0, "1 ./-rf\n2 a b;$(x)\n")
 	w.want(w.runProgram("xargs -I {{}} echo '<{{}}>'", "a*"), 0, "<3>\n")
 }

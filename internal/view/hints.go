@@ -48,6 +48,9 @@ func CommandHint(spec *pb.JobSpec) string {
 	return ""
 }
 
+// InjectionHint is the one CommandHint that is about safety.
+const InjectionHint = "a value becomes part of the inner shell's script, where it can run commands: use --shell instead of sh -c"
+
 // runsHint describes a likely mistake about placeholders, or about how often a command runs.
 func runsHint(line string, runs api.Runs) string {
 	switch {
@@ -57,7 +60,7 @@ func runsHint(line string, runs api.Runs) string {
 	case ownBraces.MatchString(line):
 		return "{} is replaced before the program starts, and standard input is empty: write {{}} for braces that the program should get"
 	case innerScript.MatchString(line):
-		return "a value becomes part of the inner shell's script, where it can run commands: use --shell instead of sh -c"
+		return InjectionHint
 	case unsupported.MatchString(line):
 		return unsupported.FindString(line) + " is not replaced: the placeholders are {}, {.}, {/}, {//}, {/.}, {#}, {1} and {name}"
 	}

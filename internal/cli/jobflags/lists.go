@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 
@@ -60,13 +61,24 @@ func listToLines(spec *pb.JobSpec) error {
 	case len(s.Lists) > 1:
 		return errors.New("a function takes one list after :::, so put the combinations in a CSV file")
 	case len(values) == 0:
-		return errors.New("no input: no value follows :::")
+		return errors.New("no input: the list after ::: is empty")
 	case strings.ContainsAny(strings.Join(values, ""), "\r\n"):
 		return errors.New("a function gets each value after ::: as one line: put values with line breaks in a CSV or JSON file")
 	default:
 		s.Lists, s.Records, s.Format = nil, values, cmp.Or(s.Format, pb.Format_FORMAT_LINES)
 	}
 	return nil
+}
+
+// notAnOption puts ./ before a value that begins with - and names a file, as `::: *` can give.
+func notAnOption(value string) string {
+	if !strings.HasPrefix(value, "-") {
+		return value
+	}
+	if _, err := os.Lstat(value); err != nil {
+		return value
+	}
+	return "./" + value
 }
 
 // takeLists splits a command's arguments into the lists of values, and the arguments before them.
@@ -81,7 +93,7 @@ func takeLists(args []string) (lists []*pb.ValueList, before []string, err error
 			before = append(before, arg)
 		default:
 			last := lists[len(lists)-1]
-			last.Values = append(last.Values, arg)
+			last.Values = append(last.Values, notAnOption(arg))
 		}
 	}
 	return lists, before, nil

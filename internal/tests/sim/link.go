@@ -109,7 +109,7 @@ func (l *link) cut() {
 // notice draws how long an end takes to notice a broken link: usually milliseconds, sometimes
 // longer than a lease.
 func (l *link) notice() time.Duration {
-	if !l.w.params.faultless && !l.w.params.faultless && l.w.fails(0.3) {
+	if !l.w.params.faultless && l.w.fails(0.3) {
 		return l.w.between(0, 2*l.w.params.ledger.Fleet.Lease)
 	}
 	return l.w.between(0, 10*time.Millisecond)

@@ -48,7 +48,10 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 		return err
 	}
 	report := calls.Report()
-	if c.outcome.Loading = durationpb.New(report.Loading); !report.Began.IsZero() && rules.MayStop {
+	if report.Loading > 0 {
+		c.outcome.Loading = durationpb.New(report.Loading)
+	}
+	if !report.Began.IsZero() && rules.For > 0 { // the coordinator sizes batches by it
 		c.outcome.Seeking = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
 	}
 	if c.repeated = report.Repeated; report.Failure != nil && rules.Retries > 0 {

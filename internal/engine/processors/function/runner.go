@@ -28,7 +28,10 @@ func New(step *pb.FunctionStep, functions *Registry) processor.Step {
 		}
 		e := &env{name: step.GetName(), Attempt: a, in: in, out: gate{out: out}, logged: &logged}
 		done := make(chan error, 1)
-		go func() { done <- e.protect(func() error { return run(ctx, e) }) }()
+		go func() {
+			growStack(0)
+			done <- e.protect(func() error { return run(ctx, e) })
+		}()
 		select {
 		case err := <-done:
 			return err
@@ -44,6 +47,15 @@ func New(step *pb.FunctionStep, functions *Registry) processor.Step {
 					"it return between records, or check its context", step.GetName(), grace)
 		}
 	})
+}
+
+// growStack gives a new goroutine the stack that reading needs. Growing it later copies every frame, which
+// took 8 % of the time of a batch of one record.
+//
+//go:noinline
+func growStack(i int) byte {
+	var room [10 << 10]byte
+	return room[i]
 }
 
 // env is one attempt at a batch, as the phases see it.

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -144,6 +144,7 @@ func (f *Folder) save(staging string) error {
 
 // HasStaging reports whether a folder on this machine holds a job's uncommitted files.
 func HasStaging(folder string) bool {
-	found, _ := fs.Glob(os.DirFS(folder), stagingPrefix+"*") // the pattern is valid
-	return len(found) > 0
+	var anywhere *roots.Roots
+	entries, _ := anywhere.ReadDir(folder) // a missing folder holds none
+	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), stagingPrefix) })
 }

@@ -123,7 +123,7 @@ func TestBadRecordsOfFunctions(t *testing.T) {
 			}
 			return w.run(append([]string{"run", "--function", "double", "--output-format", "csv", file}, more...)...)
 		}
-		w.fails(run(), "a bad record in "+w.path(file), place, "--max-bad")
+		w.fails(run("--batches", "1"), "a bad record in "+w.path(file), place, "--max-bad") // an earlier batch might be printed
 		w.want(run("--max-bad", "1"), 1, "k,v\nx,2\nz,6\n", "1 bad record was set aside", place)
 	}
 }

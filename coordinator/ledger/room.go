@@ -27,7 +27,8 @@ func (a awaited) bars(k *work) bool {
 // await saves a worker's room for a stage that lacks nothing else, until the worker is fed again.
 func (l *Ledger) await(k *work, w *workers.Worker) {
 	h := l.loads[w]
-	if h.awaited.work != nil || k.job.leases > 0 || k.needs.CPUs <= 1 && k.needs.GPUs == 0 {
+	fitsAnySlot := k.needs.CPUs <= 1 && k.needs.GPUs == 0
+	if h.awaited.work != nil || k.job.leases > 0 || fitsAnySlot {
 		return
 	}
 	t := l.next(k)

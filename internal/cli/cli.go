@@ -38,6 +38,7 @@ import (
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/supervisor"
@@ -126,7 +127,11 @@ func (a *app) main(args []string, functions []worker.Function) int {
 		return a.childMain(ctx)
 	}
 	// A client that parses a query must not go on beside a statement that eats its memory.
-	duckdb.DefaultLimits.Exceeded = func(err error) { os.Exit(a.report(usage("%w", err))) }
+	duckdb.DefaultLimits.Exceeded = func(err error) {
+		status := a.report(usage("%w", err))
+		temp.Abandon()
+		os.Exit(status)
+	}
 	root := a.root()
 	defer func() { a.flushTraces() }()
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -41,7 +42,11 @@ type savingRun struct {
 // runSaving starts or continues a job on a new embedded cluster, and saves it if necessary.
 func (r *run) runSaving(ctx context.Context, local Local, config embedded.Config) error {
 	s := &savingRun{run: r, local: local, earlier: local.Continues}
-	s.fingerprint = sync.OnceValue(func() fingerprint { return fingerprintOf(context.WithoutCancel(ctx), r.spec) })
+	s.fingerprint = sync.OnceValue(func() fingerprint {
+		limits := duckdb.DefaultLimits
+		limits.Exceeded = nil // the job reports a query that can't be parsed, and ends in order
+		return fingerprintOf(duckdb.WithLimits(context.WithoutCancel(ctx), limits), r.spec)
+	})
 	if err := s.prepare(&config); err != nil {
 		return err
 	}

@@ -184,7 +184,7 @@ func (r *Reader) locateText(ctx context.Context, s *pb.Split, offset int64) (fro
 	return from, to, nil
 }
 
-// hasSeveralValues reports whether a line of JSON goes on after its first value.
+// hasSeveralValues reports whether a line of JSON holds more than one value.
 func hasSeveralValues(line []byte) bool {
 	values := reader.Dialect{Format: reader.JSON, Documents: true}
 	line = bytes.TrimSpace(line)

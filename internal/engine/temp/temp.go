@@ -58,12 +58,24 @@ func With(do func(folder string) error) error {
 	if err != nil {
 		return fmt.Errorf("%w (set TMPDIR to use another location)", err)
 	}
+	inUse.Store(f.path, true)
+	defer inUse.Delete(f.path)
 	<-f.clean.done
 	err = do(f.path)
 	if failed := f.Close(); failed != nil && err == nil {
 		return fmt.Errorf("remove the temporary folder: %w", failed)
 	}
 	return err
+}
+
+// inUse is the set of the paths of running calls of With.
+var inUse sync.Map
+
+// Abandon removes the folders of running calls of With. A process calls it if it must exit before they return.
+func Abandon() {
+	for path := range inUse.Range {
+		os.RemoveAll(path.(string)) //nolint:errcheck // the process is exiting
+	}
 }
 
 // Path returns the folder's path.

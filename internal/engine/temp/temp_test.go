@@ -156,3 +156,15 @@ func TestWithLeavesNothingBehind(t *testing.T) {
 		t.Errorf("left: %v, want only the link and what it points to", left)
 	}
 }
+
+func TestAbandon(t *testing.T) {
+	t.Setenv("TMPDIR", t.TempDir())
+	err := With(func(folder string) error {
+		Abandon()
+		_, err := os.Stat(folder)
+		return err
+	})
+	if !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("the abandoned folder: %v", err)
+	}
+}

@@ -103,6 +103,9 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	}
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
+		if h.Kind >= plan.KindHalve { // it has attempts of its own, as in changeKind
+			t.spent = 0
+		}
 	}
 	if int(h.Slots) > k.needs.Slots(w.Slots) && !l.spreads(t) && !t.isolated { // the log doesn't say which batches need all of the memory
 		t.slots = allSlots
@@ -186,6 +189,7 @@ func (l *Ledger) checkLiveness(w *workers.Worker) {
 	l.notifyWorker(w)
 	if w.Dead(l.now) {
 		l.endAll(w, func(*lease) bool { return true }, func(x *lease) {
+			l.fleet.Silence(w)                                              // if gossip changes its mind, the same batch must not be lost there again
 			l.revoke(x, "the worker is silent, and gossip reports it dead") // it may only be suspended
 			l.end(x, lost, "")
 		})

@@ -7,7 +7,6 @@ import (
 	"maps"
 	"reflect"
 	"slices"
-	"strings"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -465,8 +464,6 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == pb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.MaxBad().None()) {
 		return true // its batches can't be split
 	}
-	// A fault has the class of its batch's first error, and the reason of the last.
-	wasLost := job.Fault.Class == plan.ClassExpired || strings.Contains(job.Fault.Reason, "was lost with its worker")
 	switch {
 	case job.Fault.Detail.GetMessage() == "gone":
 		return false
@@ -481,7 +478,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	case uint64(bad+len(d.calls.failed)) > job.MaxBad().Of(float64(d.records)), b.mayFailByCalls(j, job):
 		return true
 	case badHere+len(d.calls.failed) >= records, // no batch of the stage can succeed
-		wasLost && b.w.lost > int(b.w.params.ledger.MaxLost):
+		job.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
 		return true
 	}
 	runs := b.validRuns(job.ID)

@@ -124,13 +124,15 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/store", "internal/sqlname", "internal/placeholder", "internal/needs", "api"},
+	"internal/engine": {"internal/store", "internal/bucket", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"internal/needs", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
 	"internal/joblog":      {"internal/store", "api"},
-	"internal/store":       {"api"},
+	"internal/store":       {"internal/bucket", "internal/location", "api"},
+	"internal/bucket":      {"internal/location"},
+	"internal/location":    {},
 	"internal/gossip":      {"internal/connlimit", "api"},
 	"internal/identity":    {"internal/mtls", "internal/connlimit", "api"},
 	"internal/telemetry":   {"internal/identity", "internal/connlimit"},
@@ -139,14 +141,14 @@ var mayImport = map[string][]string{
 	"internal/factsv1":     {"api"},
 	"internal/protolist":   {},
 	"internal/sqlname":     {},
-	"api":                  {"internal/mtls", "internal/sqlname", "internal/placeholder", "internal/needs"},
+	"api":                  {"internal/mtls", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs"},
 	"internal/needs":       {"api"},
 	"internal/placeholder": {},
 	"internal/mtls":        {},
 }
 
 var (
-	base      = []string{"internal/store", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "internal/needs", "api"}
+	base      = []string{"internal/store", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "internal/needs", "api"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
 	testTools = []string{"internal/tests", "scripts"}

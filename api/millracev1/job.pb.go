@@ -734,6 +734,7 @@ func (x *Follow) GetKeepLate() bool {
 type Source struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Files, folders and patterns (also `**`), read in this order. Matches are sorted by name.
+	// Each is a path, or a URL with s3://, gs://, az:// or https://.
 	Files []string `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
 	// Read the client's standard input. The client submits it as a file or as `records`.
 	Stdin bool `protobuf:"varint,2,opt,name=stdin,proto3" json:"stdin,omitempty"`
@@ -2120,7 +2121,7 @@ func (x *PostgresSink) GetKey() []string {
 // Result files in a folder.
 type FileSink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The folder. It must be empty or missing.
+	// The folder: a path, or a URL with s3://, gs:// or az://. By default it must be empty or missing.
 	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
 	// Replace the folder's contents when the result is complete.
 	Overwrite bool `protobuf:"varint,2,opt,name=overwrite,proto3" json:"overwrite,omitempty"`
@@ -2131,9 +2132,13 @@ type FileSink struct {
 	// How often a stream finishes a file; 1s to 10m. Default: 20s.
 	Every *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
 	// Write one file for each value of these columns, in folders such as `country=AT/year=2026`.
-	PartitionBy   []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	PartitionBy []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
+	// Add the files to the folder, and delete nothing.
+	Append bool `protobuf:"varint,7,opt,name=append,proto3" json:"append,omitempty"`
+	// Replace only the folders of `partition_by` that the job writes to.
+	OverwritePartitions bool `protobuf:"varint,8,opt,name=overwrite_partitions,json=overwritePartitions,proto3" json:"overwrite_partitions,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *FileSink) Reset() {
@@ -2206,6 +2211,20 @@ func (x *FileSink) GetPartitionBy() []string {
 		return x.PartitionBy
 	}
 	return nil
+}
+
+func (x *FileSink) GetAppend() bool {
+	if x != nil {
+		return x.Append
+	}
+	return false
+}
+
+func (x *FileSink) GetOverwritePartitions() bool {
+	if x != nil {
+		return x.OverwritePartitions
+	}
+	return false
 }
 
 // The batch size: at most one of batches, records and bytes.
@@ -2585,14 +2604,16 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\fPostgresSink\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
 	"\x05table\x18\x02 \x01(\tR\x05table\x12\x10\n" +
-	"\x03key\x18\x03 \x03(\tR\x03key\"\xc0\x01\n" +
+	"\x03key\x18\x03 \x03(\tR\x03key\"\x8b\x02\n" +
 	"\bFileSink\x12\x16\n" +
 	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x1c\n" +
 	"\toverwrite\x18\x02 \x01(\bR\toverwrite\x12\x16\n" +
 	"\x06single\x18\x03 \x01(\bR\x06single\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12/\n" +
 	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x05every\x12!\n" +
-	"\fpartition_by\x18\x06 \x03(\tR\vpartitionBy\"\x8a\x01\n" +
+	"\fpartition_by\x18\x06 \x03(\tR\vpartitionBy\x12\x16\n" +
+	"\x06append\x18\a \x01(\bR\x06append\x121\n" +
+	"\x14overwrite_partitions\x18\b \x01(\bR\x13overwritePartitions\"\x8a\x01\n" +
 	"\bBatching\x12\x18\n" +
 	"\abatches\x18\x01 \x01(\x04R\abatches\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x04R\arecords\x12\x14\n" +

@@ -946,7 +946,7 @@ func (x *Column) GetOrderGuessed() bool {
 // Fragment is an independently readable piece of a source.
 type Fragment struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The file's absolute path; empty for inline records and ranges.
+	// The file's absolute path or URL; empty for inline records and ranges.
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
 	// The file's size in bytes when it was planned.
 	SizeBytes int64 `protobuf:"varint,2,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
@@ -972,7 +972,10 @@ type Fragment struct {
 	// The file's index in Plan.headers, from 1; 0 if the file has the plan's columns.
 	Header uint32 `protobuf:"varint,11,opt,name=header,proto3" json:"header,omitempty"`
 	// The positions of this text file are record numbers, although its unit is bytes.
-	Numbered      bool `protobuf:"varint,12,opt,name=numbered,proto3" json:"numbered,omitempty"`
+	Numbered bool `protobuf:"varint,12,opt,name=numbered,proto3" json:"numbered,omitempty"`
+	// An object's version when it was planned: its ETag, or its generation. Every read demands it.
+	// Empty for a local file.
+	Version       string `protobuf:"bytes,13,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1089,6 +1092,13 @@ func (x *Fragment) GetNumbered() bool {
 		return x.Numbered
 	}
 	return false
+}
+
+func (x *Fragment) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
 }
 
 // Upload is a file that goes from the job's client to the coordinator's store.
@@ -3357,7 +3367,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\bversions\x18\x14 \x01(\tR\bversions\x12#\n" +
 	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessedB\t\n" +
 	"\a_memberB\x0e\n" +
-	"\f_time_format\"\xf4\x02\n" +
+	"\f_time_format\"\x8e\x03\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -3372,7 +3382,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04name\x18\n" +
 	" \x01(\tR\x04name\x12\x16\n" +
 	"\x06header\x18\v \x01(\rR\x06header\x12\x1a\n" +
-	"\bnumbered\x18\f \x01(\bR\bnumbered\"\xff\x01\n" +
+	"\bnumbered\x18\f \x01(\bR\bnumbered\x12\x18\n" +
+	"\aversion\x18\r \x01(\tR\aversion\"\xff\x01\n" +
 	"\x06Upload\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +

@@ -1,0 +1,148 @@
+// Package location names files and folders, wherever they are: on this machine, in a bucket or on a web
+// server. It decides what a name means, and opens nothing.
+//
+// Jobs, plans and messages carry a location as text. The functions that are named as in path/filepath take
+// such text, and treat a local path as that package does. An object's key is literal: nothing in it is
+// decoded or cleaned, so `a+b`, `a%20b` and `a//b` are what they look like.
+package location
+
+import (
+	"path/filepath"
+	"strings"
+)
+
+// The schemes of URLs.
+const (
+	S3     = "s3"
+	Google = "gs"
+	Azure  = "az"
+	HTTPS  = "https"
+	HTTP   = "http"
+)
+
+// Location is a local path or a URL, in parts.
+type Location struct {
+	// Scheme is empty for a local path.
+	Scheme string
+	// Bucket is a bucket's or a container's name, or a web server's host and port.
+	Bucket string
+	// Key is the local path, or all that follows the slash after Bucket. For a web server, that is
+	// percent-encoded and includes the query.
+	Key string
+}
+
+// Of splits a location into its parts. Check says whether it is valid.
+func Of(path string) Location {
+	n := schemeLength(path)
+	if n == 0 {
+		return Location{Key: path}
+	}
+	bucket, key, _ := strings.Cut(path[n+len("://"):], "/")
+	return Location{path[:n], bucket, key}
+}
+
+// schemeLength returns the number of bytes before a URL's "://", or 0 for a local path.
+func schemeLength(path string) int {
+	for i := range len(path) {
+		switch c := path[i]; {
+		case 'a' <= c|0x20 && c|0x20 <= 'z', i > 0 && strings.IndexByte("0123456789+-.", c) >= 0:
+		case strings.HasPrefix(path[i:], "://"):
+			return i
+		default:
+			return 0
+		}
+	}
+	return 0
+}
+
+// String returns the location as text. A whole bucket has no slash at its end.
+func (l Location) String() string {
+	switch {
+	case l.Scheme == "":
+		return l.Key
+	case l.Key == "":
+		return l.Scheme + "://" + l.Bucket
+	}
+	return l.Scheme + "://" + l.Bucket + "/" + l.Key
+}
+
+// WithKey returns the text of another key in the same bucket.
+func (l Location) WithKey(key string) string {
+	l.Key = key
+	return l.String()
+}
+
+// IsWeb reports whether a web server has the file. Such a server can't be listed or written to.
+func (l Location) IsWeb() bool { return l.Scheme == HTTPS || l.Scheme == HTTP }
+
+// IsURL reports whether a location is not on this machine.
+func IsURL(path string) bool { return schemeLength(path) > 0 }
+
+// IsAbs reports whether a location is a URL or an absolute path.
+func IsAbs(path string) bool { return filepath.IsAbs(path) || IsURL(path) }
+
+// Abs makes a local path absolute. It returns a URL unchanged.
+func Abs(path string) (string, error) {
+	if IsURL(path) {
+		return path, nil
+	}
+	return filepath.Abs(path)
+}
+
+// Clean returns the shortest form of a local path. Of a URL in a bucket, it removes only the final slashes.
+func Clean(path string) string {
+	switch l := Of(path); {
+	case l.Scheme == "":
+		return filepath.Clean(path)
+	case l.IsWeb():
+		return path
+	default:
+		return l.WithKey(strings.TrimRight(l.Key, "/"))
+	}
+}
+
+// Join appends names to a folder. It ignores empty names.
+func Join(folder string, names ...string) string {
+	if !IsURL(folder) {
+		return filepath.Join(append([]string{folder}, names...)...)
+	}
+	for _, name := range names {
+		if name != "" {
+			folder = strings.TrimSuffix(folder, "/") + "/" + name
+		}
+	}
+	return folder
+}
+
+// WithoutQuery removes what follows a question mark in a web address. Elsewhere that mark is part of a name.
+func WithoutQuery(path string) string {
+	if Of(path).IsWeb() {
+		path, _, _ = strings.Cut(path, "?")
+	}
+	return path
+}
+
+// Dir returns the folder that holds a location. Like "/", a whole bucket is its own folder.
+func Dir(path string) string {
+	l := Of(WithoutQuery(path))
+	if l.Scheme == "" {
+		return filepath.Dir(path)
+	}
+	return l.WithKey(l.Key[:max(strings.LastIndexByte(l.Key, '/'), 0)])
+}
+
+// Base returns the last name of a location.
+func Base(path string) string { return filepath.Base(WithoutQuery(path)) }
+
+// Ext returns the extension of a location's last name, with its dot.
+func Ext(path string) string { return filepath.Ext(Of(WithoutQuery(path)).Key) }
+
+// Inside returns the rest of a location below a folder, or "." for the folder itself. It compares whole
+// names, so `data2` is not inside `data`. It follows no links, and gives `..` no meaning.
+func Inside(folder, path string) (rest string, ok bool) {
+	folder = strings.TrimSuffix(folder, "/")
+	if strings.TrimSuffix(path, "/") == folder {
+		return ".", true
+	}
+	return strings.CutPrefix(path, folder+"/")
+}

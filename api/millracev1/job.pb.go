@@ -2057,12 +2057,18 @@ func (x *Webhook) GetRepeat() *durationpb.Duration {
 // A PostgreSQL table.
 type PostgresSink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The database, as postgres://user@host/name.
+	// The database, as postgres://user@host/name, without a password. `?table=sales&key=day,shop`
+	// sets `table` and `key`.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// The table, optionally with its schema. It is created if missing.
+	// The table, optionally with its schema. It is created if missing. A job that ends needs `key`,
+	// `append` or `overwrite` if the table has rows.
 	Table string `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"`
-	// A row replaces an earlier row with the same values in these columns. Default: append.
-	Key           []string `protobuf:"bytes,3,rep,name=key,proto3" json:"key,omitempty"`
+	// A row replaces an earlier row with the same values in these columns.
+	Key []string `protobuf:"bytes,3,rep,name=key,proto3" json:"key,omitempty"`
+	// Add the rows to the table's rows. A stream always does.
+	Append bool `protobuf:"varint,4,opt,name=append,proto3" json:"append,omitempty"`
+	// Replace the table's rows when the result is complete.
+	Overwrite     bool `protobuf:"varint,5,opt,name=overwrite,proto3" json:"overwrite,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2116,6 +2122,20 @@ func (x *PostgresSink) GetKey() []string {
 		return x.Key
 	}
 	return nil
+}
+
+func (x *PostgresSink) GetAppend() bool {
+	if x != nil {
+		return x.Append
+	}
+	return false
+}
+
+func (x *PostgresSink) GetOverwrite() bool {
+	if x != nil {
+		return x.Overwrite
+	}
+	return false
 }
 
 // Result files in a folder.
@@ -2600,11 +2620,13 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x10\n" +
 	"\x03key\x18\x02 \x03(\tR\x03key\x12-\n" +
 	"\x04hold\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04hold\x121\n" +
-	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06repeat\"H\n" +
+	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06repeat\"~\n" +
 	"\fPostgresSink\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
 	"\x05table\x18\x02 \x01(\tR\x05table\x12\x10\n" +
-	"\x03key\x18\x03 \x03(\tR\x03key\"\x8b\x02\n" +
+	"\x03key\x18\x03 \x03(\tR\x03key\x12\x16\n" +
+	"\x06append\x18\x04 \x01(\bR\x06append\x12\x1c\n" +
+	"\toverwrite\x18\x05 \x01(\bR\toverwrite\"\x8b\x02\n" +
 	"\bFileSink\x12\x16\n" +
 	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x1c\n" +
 	"\toverwrite\x18\x02 \x01(\bR\toverwrite\x12\x16\n" +

@@ -2319,7 +2319,9 @@ type StreamStep struct {
 	// The starting position of each fragment that isn't read from its beginning.
 	Start map[string]int64 `protobuf:"bytes,9,rep,name=start,proto3" json:"start,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// If set, skip windows before this time, in microseconds since 1970.
-	Since         *int64 `protobuf:"varint,10,opt,name=since,proto3,oneof" json:"since,omitempty"`
+	Since *int64 `protobuf:"varint,10,opt,name=since,proto3,oneof" json:"since,omitempty"`
+	// The steps of `rows` run once for each file, over all of its new bytes.
+	WholeFiles    bool `protobuf:"varint,11,opt,name=whole_files,json=wholeFiles,proto3" json:"whole_files,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2422,6 +2424,13 @@ func (x *StreamStep) GetSince() int64 {
 		return *x.Since
 	}
 	return 0
+}
+
+func (x *StreamStep) GetWholeFiles() bool {
+	if x != nil {
+		return x.WholeFiles
+	}
+	return false
 }
 
 // Window is a group key that increases with event time. Times are in microseconds since 1970.
@@ -3489,7 +3498,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x05round\x18\x05 \x01(\rR\x05round\x12\x1d\n" +
 	"\n" +
 	"max_rounds\x18\x06 \x01(\rR\tmaxRounds\x12\x14\n" +
-	"\x05until\x18\a \x01(\bR\x05until\"\xd3\x03\n" +
+	"\x05until\x18\a \x01(\bR\x05until\"\xf4\x03\n" +
 	"\n" +
 	"StreamStep\x12%\n" +
 	"\x04rows\x18\x01 \x03(\v2\x11.millrace.v1.StepR\x04rows\x12+\n" +
@@ -3502,7 +3511,9 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\achanges\x18\b \x01(\bR\achanges\x128\n" +
 	"\x05start\x18\t \x03(\v2\".millrace.v1.StreamStep.StartEntryR\x05start\x12\x19\n" +
 	"\x05since\x18\n" +
-	" \x01(\x03H\x00R\x05since\x88\x01\x01\x1a8\n" +
+	" \x01(\x03H\x00R\x05since\x88\x01\x01\x12\x1f\n" +
+	"\vwhole_files\x18\v \x01(\bR\n" +
+	"wholeFiles\x1a8\n" +
 	"\n" +
 	"StartEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +

@@ -1788,8 +1788,10 @@ type Counters struct {
 	Custom map[string]int64 `protobuf:"bytes,6,rep,name=custom,proto3" json:"custom,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Records that a program or function got more than once. All records of a lost batch count.
 	RecordsRepeated int64 `protobuf:"varint,7,opt,name=records_repeated,json=recordsRepeated,proto3" json:"records_repeated,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Files that a stream has written.
+	FilesOut      int64 `protobuf:"varint,8,opt,name=files_out,json=filesOut,proto3" json:"files_out,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Counters) Reset() {
@@ -1867,6 +1869,13 @@ func (x *Counters) GetCustom() map[string]int64 {
 func (x *Counters) GetRecordsRepeated() int64 {
 	if x != nil {
 		return x.RecordsRepeated
+	}
+	return 0
+}
+
+func (x *Counters) GetFilesOut() int64 {
+	if x != nil {
+		return x.FilesOut
 	}
 	return 0
 }
@@ -3160,7 +3169,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05range\x18\a \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05batch\x18\b \x01(\rR\x05batch\x12\x18\n" +
 	"\aattempt\x18\t \x01(\rR\aattemptB\t\n" +
-	"\acontent\"\xcc\x02\n" +
+	"\acontent\"\xe9\x02\n" +
 	"\bCounters\x12\x1d\n" +
 	"\n" +
 	"records_in\x18\x01 \x01(\x03R\trecordsIn\x12\x19\n" +
@@ -3170,7 +3179,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\tbytes_out\x18\x04 \x01(\x03R\bbytesOut\x12'\n" +
 	"\x0frecords_skipped\x18\x05 \x01(\x03R\x0erecordsSkipped\x129\n" +
 	"\x06custom\x18\x06 \x03(\v2!.millrace.v1.Counters.CustomEntryR\x06custom\x12)\n" +
-	"\x10records_repeated\x18\a \x01(\x03R\x0frecordsRepeated\x1a9\n" +
+	"\x10records_repeated\x18\a \x01(\x03R\x0frecordsRepeated\x12\x1b\n" +
+	"\tfiles_out\x18\b \x01(\x03R\bfilesOut\x1a9\n" +
 	"\vCustomEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xca\x01\n" +

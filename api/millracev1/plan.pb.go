@@ -2699,7 +2699,9 @@ type SqlStep struct {
 	// The query only selects the columns of `batch` that `result` names.
 	OnlySelects bool `protobuf:"varint,10,opt,name=only_selects,json=onlySelects,proto3" json:"only_selects,omitempty"`
 	// Columns of `batch` that the query ignores. A stored copy of the batch leaves them out.
-	Unread        []string `protobuf:"bytes,11,rep,name=unread,proto3" json:"unread,omitempty"`
+	Unread []string `protobuf:"bytes,11,rep,name=unread,proto3" json:"unread,omitempty"`
+	// What the query needs of its tables of remote Parquet files. It needs all of a table without one.
+	Selections    []*Selection `protobuf:"bytes,60,rep,name=selections,proto3" json:"selections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2811,6 +2813,152 @@ func (x *SqlStep) GetUnread() []string {
 	return nil
 }
 
+func (x *SqlStep) GetSelections() []*Selection {
+	if x != nil {
+		return x.Selections
+	}
+	return nil
+}
+
+// Selection is the columns and rows of a table on which a query's answer depends.
+type Selection struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The table's name in the query.
+	Table string `protobuf:"bytes,1,opt,name=table,proto3" json:"table,omitempty"`
+	// The names of the columns. A query that only counts rows has none.
+	Columns []string `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
+	// The query ignores the rows that fail this condition. If it is absent, all rows count.
+	Rows          *Condition `protobuf:"bytes,3,opt,name=rows,proto3" json:"rows,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Selection) Reset() {
+	*x = Selection{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Selection) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Selection) ProtoMessage() {}
+
+func (x *Selection) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Selection.ProtoReflect.Descriptor instead.
+func (*Selection) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *Selection) GetTable() string {
+	if x != nil {
+		return x.Table
+	}
+	return ""
+}
+
+func (x *Selection) GetColumns() []string {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *Selection) GetRows() *Condition {
+	if x != nil {
+		return x.Rows
+	}
+	return nil
+}
+
+// Condition is a test of a row, which the statistics of a row group may rule out.
+type Condition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// AND or OR of the operands, or a test of the column: =, <, <=, >, >=, IS NULL or IS NOT NULL.
+	// Every row passes any other operator.
+	Operator string `protobuf:"bytes,1,opt,name=operator,proto3" json:"operator,omitempty"`
+	// The conditions that AND and OR combine.
+	Operands []*Condition `protobuf:"bytes,2,rep,name=operands,proto3" json:"operands,omitempty"`
+	// The tested column.
+	Column *Column `protobuf:"bytes,3,opt,name=column,proto3" json:"column,omitempty"`
+	// The value that the column is compared with: text, or the number that DuckDB stores for the
+	// column's type, such as the days of a DATE, or a DECIMAL without its point.
+	Value         string `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Condition) Reset() {
+	*x = Condition{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Condition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Condition) ProtoMessage() {}
+
+func (x *Condition) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Condition.ProtoReflect.Descriptor instead.
+func (*Condition) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *Condition) GetOperator() string {
+	if x != nil {
+		return x.Operator
+	}
+	return ""
+}
+
+func (x *Condition) GetOperands() []*Condition {
+	if x != nil {
+		return x.Operands
+	}
+	return nil
+}
+
+func (x *Condition) GetColumn() *Column {
+	if x != nil {
+		return x.Column
+	}
+	return nil
+}
+
+func (x *Condition) GetValue() string {
+	if x != nil {
+		return x.Value
+	}
+	return ""
+}
+
 // Table is a table that queries read by name.
 type Table struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2832,7 +2980,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2844,7 +2992,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2857,7 +3005,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Table) GetName() string {
@@ -2919,7 +3067,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2931,7 +3079,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2944,7 +3092,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -2988,7 +3136,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3000,7 +3148,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3013,7 +3161,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -3048,7 +3196,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3060,7 +3208,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3073,7 +3221,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -3113,7 +3261,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3125,7 +3273,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3138,7 +3286,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
@@ -3157,7 +3305,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3169,7 +3317,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3182,7 +3330,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -3218,7 +3366,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3230,7 +3378,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3243,7 +3391,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -3270,7 +3418,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3282,7 +3430,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3295,7 +3443,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -3535,7 +3683,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"CommitList\x12-\n" +
 	"\x05files\x18\x01 \x03(\v2\x17.millrace.v1.OutputFileR\x05files\x12\x16\n" +
-	"\x06remove\x18\x02 \x03(\fR\x06remove\"\xf7\x02\n" +
+	"\x06remove\x18\x02 \x03(\fR\x06remove\"\xaf\x03\n" +
 	"\aSqlStep\x12\x14\n" +
 	"\x05query\x18\x01 \x01(\tR\x05query\x12-\n" +
 	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12+\n" +
@@ -3548,7 +3696,19 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\tsets_seed\x18\t \x01(\bR\bsetsSeed\x12!\n" +
 	"\fonly_selects\x18\n" +
 	" \x01(\bR\vonlySelects\x12\x16\n" +
-	"\x06unread\x18\v \x03(\tR\x06unread\"\xd7\x01\n" +
+	"\x06unread\x18\v \x03(\tR\x06unread\x126\n" +
+	"\n" +
+	"selections\x18< \x03(\v2\x16.millrace.v1.SelectionR\n" +
+	"selections\"g\n" +
+	"\tSelection\x12\x14\n" +
+	"\x05table\x18\x01 \x01(\tR\x05table\x12\x18\n" +
+	"\acolumns\x18\x02 \x03(\tR\acolumns\x12*\n" +
+	"\x04rows\x18\x03 \x01(\v2\x16.millrace.v1.ConditionR\x04rows\"\x9e\x01\n" +
+	"\tCondition\x12\x1a\n" +
+	"\boperator\x18\x01 \x01(\tR\boperator\x122\n" +
+	"\boperands\x18\x02 \x03(\v2\x16.millrace.v1.ConditionR\boperands\x12+\n" +
+	"\x06column\x18\x03 \x01(\v2\x13.millrace.v1.ColumnR\x06column\x12\x14\n" +
+	"\x05value\x18\x04 \x01(\tR\x05value\"\xd7\x01\n" +
 	"\x05Table\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
 	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceR\x06source\x12'\n" +
@@ -3641,7 +3801,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
 	(ReadMode)(0),          // 1: millrace.v1.ReadMode
@@ -3671,94 +3831,100 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(*OutputFile)(nil),     // 25: millrace.v1.OutputFile
 	(*CommitList)(nil),     // 26: millrace.v1.CommitList
 	(*SqlStep)(nil),        // 27: millrace.v1.SqlStep
-	(*Table)(nil),          // 28: millrace.v1.Table
-	(*CommandStep)(nil),    // 29: millrace.v1.CommandStep
-	(*FunctionStep)(nil),   // 30: millrace.v1.FunctionStep
-	(*PythonStep)(nil),     // 31: millrace.v1.PythonStep
-	(*UniteStep)(nil),      // 32: millrace.v1.UniteStep
-	(*ReadStep)(nil),       // 33: millrace.v1.ReadStep
-	(*PairStep)(nil),       // 34: millrace.v1.PairStep
-	(*EncodeStep)(nil),     // 35: millrace.v1.EncodeStep
-	nil,                    // 36: millrace.v1.Needs.LabelsEntry
-	nil,                    // 37: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 38: millrace.v1.Format
-	(*Csv)(nil),            // 39: millrace.v1.Csv
-	(Compression)(0),       // 40: millrace.v1.Compression
-	(*Source)(nil),         // 41: millrace.v1.Source
-	(*CommandOptions)(nil), // 42: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 43: millrace.v1.PythonOptions
-	(*ParquetOptions)(nil), // 44: millrace.v1.ParquetOptions
+	(*Selection)(nil),      // 28: millrace.v1.Selection
+	(*Condition)(nil),      // 29: millrace.v1.Condition
+	(*Table)(nil),          // 30: millrace.v1.Table
+	(*CommandStep)(nil),    // 31: millrace.v1.CommandStep
+	(*FunctionStep)(nil),   // 32: millrace.v1.FunctionStep
+	(*PythonStep)(nil),     // 33: millrace.v1.PythonStep
+	(*UniteStep)(nil),      // 34: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 35: millrace.v1.ReadStep
+	(*PairStep)(nil),       // 36: millrace.v1.PairStep
+	(*EncodeStep)(nil),     // 37: millrace.v1.EncodeStep
+	nil,                    // 38: millrace.v1.Needs.LabelsEntry
+	nil,                    // 39: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 40: millrace.v1.Format
+	(*Csv)(nil),            // 41: millrace.v1.Csv
+	(Compression)(0),       // 42: millrace.v1.Compression
+	(*Source)(nil),         // 43: millrace.v1.Source
+	(*CommandOptions)(nil), // 44: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 45: millrace.v1.PythonOptions
+	(*ParquetOptions)(nil), // 46: millrace.v1.ParquetOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
 	13, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	38, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	39, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	40, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	41, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
 	10, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
 	10, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	38, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	40, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
 	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
 	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
-	28, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
+	30, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
 	15, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
 	13, // 11: millrace.v1.Plan.original:type_name -> millrace.v1.StagePlan
 	0,  // 12: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
 	0,  // 13: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	40, // 14: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	42, // 14: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	18, // 15: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
 	2,  // 16: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
 	17, // 17: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
 	18, // 18: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
 	3,  // 19: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	38, // 20: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	40, // 20: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	16, // 21: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
 	15, // 22: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
 	14, // 23: millrace.v1.StagePlan.calls:type_name -> millrace.v1.Calls
-	28, // 24: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	30, // 24: millrace.v1.Scan.table:type_name -> millrace.v1.Table
 	1,  // 25: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
 	4,  // 26: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
 	27, // 27: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	29, // 28: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	30, // 29: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	35, // 30: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	31, // 31: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	31, // 28: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	32, // 29: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	37, // 30: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	33, // 31: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
 	24, // 32: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
 	22, // 33: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	32, // 34: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	33, // 35: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	34, // 36: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	34, // 34: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	35, // 35: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	36, // 36: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
 	20, // 37: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
 	21, // 38: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
-	28, // 39: millrace.v1.Step.tables:type_name -> millrace.v1.Table
+	30, // 39: millrace.v1.Step.tables:type_name -> millrace.v1.Table
 	19, // 40: millrace.v1.Step.needs:type_name -> millrace.v1.Needs
-	36, // 41: millrace.v1.Needs.labels:type_name -> millrace.v1.Needs.LabelsEntry
+	38, // 41: millrace.v1.Needs.labels:type_name -> millrace.v1.Needs.LabelsEntry
 	18, // 42: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
 	18, // 43: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
 	18, // 44: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
 	18, // 45: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
 	10, // 46: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
 	23, // 47: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	37, // 48: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	39, // 48: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
 	5,  // 49: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
 	25, // 50: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
 	10, // 51: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
 	10, // 52: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	28, // 53: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	41, // 54: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	7,  // 55: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	10, // 56: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	42, // 57: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 58: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	43, // 59: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 60: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 61: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	38, // 62: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	44, // 63: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	64, // [64:64] is the sub-list for method output_type
-	64, // [64:64] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	30, // 53: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	28, // 54: millrace.v1.SqlStep.selections:type_name -> millrace.v1.Selection
+	29, // 55: millrace.v1.Selection.rows:type_name -> millrace.v1.Condition
+	29, // 56: millrace.v1.Condition.operands:type_name -> millrace.v1.Condition
+	10, // 57: millrace.v1.Condition.column:type_name -> millrace.v1.Column
+	43, // 58: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	7,  // 59: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	10, // 60: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	44, // 61: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 62: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	45, // 63: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 64: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 65: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	40, // 66: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	46, // 67: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	68, // [68:68] is the sub-list for method output_type
+	68, // [68:68] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -3790,7 +3956,7 @@ func file_millrace_v1_plan_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   31,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -3,12 +3,11 @@ package api
 import (
 	"errors"
 	"fmt"
-	"regexp"
-	"slices"
 	"strings"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // rules runs the checks that the bounds of single fields can't express.
@@ -102,24 +101,36 @@ func (c *checker) files(s *pb.Source) {
 	}
 }
 
-// urlScheme matches the start of a URL, such as s3://.
-var urlScheme = regexp.MustCompile(`^[a-z][a-z0-9]+://`)
-
-const downloadHint = "download or mount the data, and give its path"
-
-// urls rejects URLs in the source and the sink.
+// urls checks the URLs in the source and the sink.
 func (c *checker) urls(spec *pb.JobSpec) {
-	if i := slices.IndexFunc(spec.GetSource().GetFiles(), urlScheme.MatchString); i >= 0 {
-		c.url(fmt.Sprintf("source.files[%d]", i), spec.GetSource().GetFiles()[i], downloadHint)
+	isStream := spec.GetFollow() != nil
+	check := func(field, path string) bool {
+		if isStream && location.IsURL(path) {
+			c.add(field, "is a URL", "a stream's files must be local; to process only the new objects of a bucket, use millrace run --incremental")
+			return false
+		}
+		return c.url(field, path)
 	}
-	c.url("sink.files.folder", spec.GetSink().GetFiles().GetFolder(), "write to a folder, and upload it")
+	for i, file := range spec.GetSource().GetFiles() {
+		if location.IsURL(file) && !check(fmt.Sprintf("source.files[%d]", i), file) {
+			break
+		}
+	}
+	check("source.folder", spec.GetSource().GetFolder())
+	if folder := spec.GetSink().GetFiles().GetFolder(); location.Of(folder).IsWeb() {
+		c.add("sink.files.folder", "is on a web server, which can only be read", "a folder, s3://, gs:// or az://")
+	} else {
+		check("sink.files.folder", folder)
+	}
 }
 
-// url rejects a URL in a field that takes a path.
-func (c *checker) url(field, path, help string) {
-	if scheme := urlScheme.FindString(path); scheme != "" {
-		c.add(field, "is a URL", scheme+" is not supported yet; "+help)
+// url checks a field that takes a path or a URL, and reports whether it is valid.
+func (c *checker) url(field, path string) bool {
+	err := location.Check(path)
+	if err != nil {
+		c.add(field, "is "+quoted(location.Redacted(path)), err.Error())
 	}
+	return err == nil
 }
 
 // inline checks the sources that are part of the spec: records and range.

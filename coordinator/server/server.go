@@ -15,7 +15,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	grpcprometheus "github.com/grpc-ecosystem/go-grpc-middleware/providers/prometheus"
@@ -26,6 +25,7 @@ import (
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/telemetry"
 )
@@ -262,7 +262,7 @@ func (s *Server) openStore() (err error) {
 	switch where := s.config.Store; {
 	case where == "":
 		err = s.ownFolder()
-	case !strings.Contains(where, "://"):
+	case !location.IsURL(where):
 		s.config.Store, err = filepath.Abs(where) // workers may open it, too
 	}
 	if err != nil {

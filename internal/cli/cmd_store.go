@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
 	"github.com/millrace/millrace/internal/store/output"
@@ -62,7 +63,7 @@ func storeSubcommand(openStore func(context.Context, string) (store.Store, error
 	return &cobra.Command{
 		Args: exactlyOne("which store? Give the coordinator's --store folder or URL"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if _, err := os.Stat(args[0]); err != nil && !strings.Contains(args[0], "://") {
+			if _, err := os.Stat(args[0]); err != nil && !location.IsURL(args[0]) {
 				return failed(err) // fail here, because opening the store would create the missing folder
 			}
 			s, err := openStore(cmd.Context(), args[0])

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/server"
 	"github.com/millrace/millrace/worker/session"
@@ -101,7 +102,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
 	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for queries that don't fit in memory")
 	f.Text(&c.Programs.Cache, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")
-	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder; FOLDER:ro for reading only")
+	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro for reading only")
 	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
 	f.List(&c.AllowConnect, "allow-connect", "address", "", "let streams connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; * for all")
 	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
@@ -148,7 +149,7 @@ func (a *app) workerConfig(c *server.Config) error {
 	}
 	for i, root := range c.DataRoots {
 		folder := strings.TrimSuffix(root, ":ro")
-		absolute, err := filepath.Abs(folder)
+		absolute, err := location.Abs(folder)
 		if err != nil {
 			return failed(err)
 		}

@@ -5,12 +5,12 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
@@ -138,7 +138,7 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 	}
 	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(api.Queries(spec)) > 0 { // their paths stay as they were given
 		s := ensureSource(spec)
-		s.Folder = filepath.Clean(absolute(workDir, s.GetFolder()))
+		s.Folder = location.Clean(absolute(workDir, s.GetFolder()))
 	}
 	for _, stage := range api.Stages(spec) {
 		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) {
@@ -146,17 +146,17 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 		}
 	}
 	if files := spec.GetSink().GetFiles(); files != nil {
-		files.Folder = filepath.Clean(absolute(workDir, files.GetFolder()))
+		files.Folder = location.Clean(absolute(workDir, files.GetFolder()))
 	}
 	return nil
 }
 
 // absolute resolves a path against a folder. It leaves absolute paths and URLs unchanged.
 func absolute(folder, path string) string {
-	if filepath.IsAbs(path) || strings.Contains(path, "://") {
+	if location.IsAbs(path) {
 		return path
 	}
-	return filepath.Join(folder, path)
+	return location.Join(folder, path)
 }
 
 // ensureSource returns a job's source, and creates it if necessary.

@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/location"
 )
 
 const (
@@ -148,10 +149,10 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 	}
 	u := newUploadList(workDir)
 	listing := source.Options{Note: func(sentence string) { r.notef("%s", sentence) }}
-	if len(spec.GetSource().GetFiles()) > 0 {
-		inputs, err := source.List(ctx, spec.GetSource(), listing)
+	if local := withoutURLs(spec.GetSource()); len(local.GetFiles()) > 0 {
+		inputs, err := source.List(ctx, local, listing)
 		if err == nil {
-			err = lakeProblem(spec.GetSource(), inputs)
+			err = lakeProblem(local, inputs)
 		}
 		if err != nil {
 			return nil, invalid("%v", err)
@@ -182,6 +183,13 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 	return u.files, nil
 }
 
+// withoutURLs returns a source with only its local entries. Workers read the others themselves.
+func withoutURLs(src *pb.Source) *pb.Source {
+	local := proto.CloneOf(cmp.Or(src, &pb.Source{}))
+	local.Files = slices.DeleteFunc(local.Files, func(entry string) bool { return location.IsURL(absolute(src.GetFolder(), entry)) })
+	return local
+}
+
 func uploadOf(f *pb.Fragment) *pb.Upload {
 	return &pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()}
 }
@@ -205,7 +213,7 @@ func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table, listing 
 	for _, table := range tables {
 		// Ignore the error. If the workers lack the table too, the job fails and reports the missing
 		// table.
-		files, _ := source.List(ctx, table.GetSource(), listing)
+		files, _ := source.List(ctx, withoutURLs(table.GetSource()), listing)
 		if err := lakeProblem(table.GetSource(), files); err != nil {
 			return invalid("the table %s: %v", table.GetName(), err)
 		}

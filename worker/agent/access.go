@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/remote"
 )
@@ -52,7 +53,7 @@ func (a *Agent) connectStore(coordinator string, distant bool, r *pb.Attached) {
 	}
 	s := a.access
 	s.remote.Use(conn)
-	s.distant.Store(distant || strings.Contains(r.GetStore(), "://"))
+	s.distant.Store(distant || location.IsURL(r.GetStore()))
 	if s.conn != nil {
 		s.conn.Close() // calls in progress fail and are retried
 	}
@@ -118,7 +119,7 @@ func (a *Agent) findStore(search context.Context, address, probe string, opened 
 
 // inDataRoot reports whether jobs can read a store as files.
 func (a *Agent) inDataRoot(address string) bool {
-	if a.config.Roots == nil || strings.Contains(address, "://") {
+	if a.config.Roots == nil || location.IsURL(address) {
 		return false
 	}
 	_, err := a.config.Roots.Real(address)
@@ -136,7 +137,7 @@ func checkWritable(ctx context.Context, in store.Store, name string) error {
 // checkFolder refuses a store folder that lacks the probe, because opening it would write into it.
 func checkFolder(address, probe string) error {
 	switch {
-	case strings.Contains(address, "://"):
+	case location.IsURL(address):
 		return nil
 	case !filepath.IsAbs(address):
 		return fmt.Errorf("%q is valid only on the coordinator's machine", address)

@@ -82,7 +82,7 @@ func (a *Agent) encodeAttach(attach *session.Attach) *pb.Attach {
 	return &pb.Attach{
 		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: api.Protocol, Version: c.Version,
 		Slots: uint32(c.Slots), Gpus: uint32(len(c.GPUs)), MemoryBytes: c.MemoryBytes, Labels: c.Labels, Zone: c.Zone,
-		Processors: a.processors(), DataRoots: c.Roots.Folders(), Jobs: a.jobs(),
+		Processors: a.processors(), DataRoots: c.Roots.All(), Jobs: a.jobs(),
 		ReadsPrivateStore: a.private.readable.Load(),
 		Leases: mapped(attach.Leases, func(held session.Held) *pb.HeldLease {
 			lease := held.Lease.Work.(*running).lease

@@ -72,6 +72,7 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 	for err == nil {
 		var response *pb.SessionResponse
 		if response, err = stream.Recv(); err == nil {
+			a.config.Roots.HideStore(response.GetAttached().GetStore()) // before the first lease
 			err = a.checkPrivate(ctx, response.GetAttached())
 		}
 		if err == nil {

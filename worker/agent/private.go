@@ -5,11 +5,11 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
-	"strings"
 	"sync/atomic"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // privateCheckWait is how long the first session waits for the check of a private store.
@@ -55,7 +55,7 @@ func (a *Agent) checkPrivate(ctx context.Context, r *pb.Attached) error {
 // canRead reports whether the worker can read a store's probe. A folder is not opened as
 // a store, because that needs write access.
 func (a *Agent) canRead(address, probe string) bool {
-	if !strings.Contains(address, "://") {
+	if !location.IsURL(address) {
 		content, err := os.ReadFile(filepath.Join(address, probe))
 		return err == nil && string(content) == probe
 	}

@@ -15,7 +15,7 @@ import (
 
 // Open opens a file or folder for reading.
 func (r *Roots) Open(path string) (*os.File, error) {
-	if err := r.Check(path); err != nil {
+	if err := r.checkLocal(path); err != nil {
 		return nil, err
 	}
 	if r.Plain() {
@@ -64,7 +64,7 @@ func (i *Info) Mode() fs.FileMode {
 
 // OpenAt opens a file for reads at offsets. It is faster than Open for many tiny files.
 func (r *Roots) OpenAt(path string) (File, error) {
-	if r.Plain() && r.Check(path) == nil {
+	if r.Plain() && r.checkLocal(path) == nil {
 		return openFile(path)
 	}
 	return r.Open(path)
@@ -117,7 +117,7 @@ func checkType(info fs.FileInfo, name string) error {
 
 // Stat describes a file or folder. It follows links.
 func (r *Roots) Stat(path string) (fs.FileInfo, error) {
-	if err := r.Check(path); err != nil {
+	if err := r.checkLocal(path); err != nil {
 		return nil, err
 	}
 	if r.Plain() {
@@ -128,7 +128,7 @@ func (r *Roots) Stat(path string) (fs.FileInfo, error) {
 
 // Lstat is like Stat, but doesn't follow a final link.
 func (r *Roots) Lstat(path string) (fs.FileInfo, error) {
-	if err := r.Check(path); err != nil {
+	if err := r.checkLocal(path); err != nil {
 		return nil, err
 	}
 	if r.Plain() {

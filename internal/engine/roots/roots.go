@@ -5,6 +5,9 @@
 // Paths are resolved as the system resolves them, and a link may lead into any root. Code that
 // opens files by path, such as the SQL engine, gets a path without links. Only that engine's own
 // allowlist guards the gap between the check and the open.
+//
+// A root may also be a folder in a bucket or on a web server. Bucket and WritableBucket reach those, and
+// Check and CheckWritable take their URLs. All other methods are for local paths.
 package roots
 
 import (
@@ -16,14 +19,19 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
+
+	"github.com/millrace/millrace/internal/location"
 )
 
-// Roots is the set of folders that jobs may use. A nil Roots allows every path, including relative
+// Roots is the set of folders that jobs may use. A nil Roots allows every URL and path, including relative
 // ones; it is for a process that runs only its own user's jobs.
 type Roots struct {
 	all     bool // "/" is a writable root
 	folders []folder
+	remotes []remote
+	stores  sync.Map // the set of location.Location that HideStore got
 }
 
 // folder is one of the roots.
@@ -57,24 +65,22 @@ func (o *Outside) Error() string {
 }
 
 // Open opens existing folders as roots. A path may be relative, and ends in ":ro" if the root is
-// read-only. With no folders, every path is refused.
+// read-only. A URL may have the parameters of bucket.ParseSettings. With no folders, everything is refused.
 func Open(folders []string) (*Roots, error) {
 	r := &Roots{}
 	var faults []error
 	for _, given := range folders {
-		f, err := openFolder(given)
-		if err != nil {
-			faults = append(faults, fmt.Errorf("data root %s: %w", given, err))
-			continue
+		if err := r.add(given); err != nil {
+			faults = append(faults, fmt.Errorf("data root %s: %w", location.Redacted(given), err))
 		}
-		r.folders = append(r.folders, f)
-		r.all = r.all || f.real == "/" && !f.readOnly
+	}
+	if err := r.checkRemotes(); err != nil {
+		faults = append(faults, err)
 	}
 	for _, f := range r.folders {
 		// A job could rename the folders above it, or swap in a link to it.
 		if at, _ := r.below(f.real); f.readOnly && !at.readOnly {
-			faults = append(faults, fmt.Errorf("the read-only data root %s is inside the writable root %s: "+
-				"make the outer root read-only, and name the writable folders in it (--data-root)", f.given, at.given))
+			faults = append(faults, readOnlyInside(f.given, at.given))
 		} else if err := r.CheckFixed(f.given); err != nil {
 			faults = append(faults, fmt.Errorf("the data root %w (--data-root)", err))
 		}
@@ -83,6 +89,27 @@ func Open(folders []string) (*Roots, error) {
 		return nil, errors.Join(append(faults, r.Close())...)
 	}
 	return r, nil
+}
+
+func (r *Roots) add(given string) error {
+	if location.IsURL(given) {
+		m, err := r.openRemote(given)
+		if err == nil {
+			r.remotes = append(r.remotes, m)
+		}
+		return err
+	}
+	f, err := openFolder(given)
+	if err == nil {
+		r.folders = append(r.folders, f)
+		r.all = r.all || f.real == "/" && !f.readOnly
+	}
+	return err
+}
+
+func readOnlyInside(inner, outer string) error {
+	return fmt.Errorf("the read-only data root %s is inside the writable root %s: "+
+		"make the outer root read-only, and name the writable folders in it (--data-root)", inner, outer)
 }
 
 // CheckFixed refuses a path of the worker's settings that passes through a writable root. A job
@@ -146,7 +173,7 @@ func (r *Roots) Close() error {
 	return errors.Join(faults...)
 }
 
-// Folders returns the roots as given, made absolute. For nil Roots it returns "/".
+// Folders returns the local roots as given, made absolute. For nil Roots it returns "/".
 func (r *Roots) Folders() []string {
 	if r == nil {
 		return []string{"/"}
@@ -154,6 +181,17 @@ func (r *Roots) Folders() []string {
 	names := make([]string, len(r.folders))
 	for i, f := range r.folders {
 		names[i] = f.given
+	}
+	return names
+}
+
+// All returns the Folders, and the URLs of the other roots without their settings.
+func (r *Roots) All() []string {
+	names := r.Folders()
+	if r != nil {
+		for _, m := range r.remotes {
+			names = append(names, m.url)
+		}
 	}
 	return names
 }
@@ -171,12 +209,23 @@ func (r *Roots) ReadOnly() (names []string) {
 	return names
 }
 
-// Plain reports whether every path that passes Check may be opened directly.
+// Plain reports whether every local path that passes Check may be opened directly.
 func (r *Roots) Plain() bool { return r == nil || r.all }
 
-// Check refuses relative paths and paths with `..`, unless r is nil.
+// Check refuses invalid URLs. Unless r is nil, it also refuses URLs outside the roots, relative paths and
+// paths with `..`.
 func (r *Roots) Check(path string) error {
+	if location.IsURL(path) {
+		_, err := r.checkURL(path, false)
+		return err
+	}
+	return r.checkLocal(path)
+}
+
+func (r *Roots) checkLocal(path string) error {
 	switch {
+	case location.IsURL(path):
+		return &fs.PathError{Op: "open", Path: location.Redacted(path), Err: errors.New("only a local path works here")}
 	case r == nil:
 		return nil
 	case !filepath.IsAbs(path):
@@ -189,7 +238,7 @@ func (r *Roots) Check(path string) error {
 
 // Real returns the path of a file or folder with its links resolved.
 func (r *Roots) Real(path string) (string, error) {
-	if err := r.Check(path); err != nil {
+	if err := r.checkLocal(path); err != nil {
 		return "", err
 	}
 	if r.Plain() {
@@ -229,7 +278,7 @@ func (p place) path() string { return filepath.Join(p.real, p.rel) }
 // find resolves all links in the existing part of a path, including a final link. If a link appears
 // in the result later, os.Root keeps it from escaping.
 func (r *Roots) find(path string) (place, error) {
-	if err := r.Check(path); err != nil {
+	if err := r.checkLocal(path); err != nil {
 		return place{}, err
 	}
 	there, rest := filepath.Clean(path), ""
@@ -272,7 +321,7 @@ func findEntry(path string, find func(string) (place, error)) (place, error) {
 func (r *Roots) below(real string) (at place, found bool) {
 	for i := range r.folders {
 		f := &r.folders[i]
-		if rel, ok := inside(f.real, real); ok && (!found || at.readOnly) {
+		if rel, ok := location.Inside(f.real, real); ok && (!found || at.readOnly) {
 			at, found = place{f, rel}, true
 		}
 	}
@@ -285,19 +334,12 @@ func (r *Roots) lexically(path string) (place, bool) {
 	for i := range r.folders {
 		f := &r.folders[i]
 		for _, root := range []string{f.given, f.real} {
-			if rel, ok := inside(root, path); ok {
+			if rel, ok := location.Inside(root, path); ok {
 				return place{f, rel}, true
 			}
 		}
 	}
 	return place{}, false
-}
-
-func inside(root, path string) (string, bool) {
-	if root == path {
-		return ".", true
-	}
-	return strings.CutPrefix(path, strings.TrimSuffix(root, "/")+"/")
 }
 
 // missing reports whether err means that a path or one of its parents doesn't exist.
@@ -306,7 +348,11 @@ func missing(err error) bool {
 }
 
 func (r *Roots) outside(path, reason string) error {
-	return &Outside{Path: path, Reason: reason, Folders: r.Folders()}
+	return &Outside{Path: location.Redacted(location.WithoutQuery(path)), Reason: reason, Folders: r.All()}
+}
+
+func (r *Roots) readOnly(path, root string) error {
+	return r.outside(path, "is in the read-only data root "+root+": write to a root without "+readOnlySuffix)
 }
 
 // named replaces the path in an error with the path that the caller gave.

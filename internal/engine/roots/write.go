@@ -3,12 +3,18 @@ package roots
 import (
 	"fmt"
 	"os"
+
+	"github.com/millrace/millrace/internal/location"
 )
 
-// CheckWritable refuses a path that is outside the writable roots.
+// CheckWritable refuses a path or URL that is outside the writable roots.
 func (r *Roots) CheckWritable(path string) error {
+	if location.IsURL(path) {
+		_, err := r.checkURL(path, true)
+		return err
+	}
 	if r.Plain() {
-		return r.Check(path)
+		return r.checkLocal(path)
 	}
 	_, err := r.findWritable(path)
 	return err
@@ -18,7 +24,7 @@ func (r *Roots) CheckWritable(path string) error {
 func (r *Roots) findWritable(path string) (place, error) {
 	at, err := r.find(path)
 	if err == nil && at.readOnly {
-		return place{}, r.outside(path, "is in the read-only data root "+at.given+": write to a root without "+readOnlySuffix)
+		return place{}, r.readOnly(path, at.given)
 	}
 	return at, err
 }
@@ -30,7 +36,7 @@ func (r *Roots) Create(path string) (*os.File, error) {
 
 // openWritable opens a file in a writable root.
 func (r *Roots) openWritable(path string, flags int) (*os.File, error) {
-	if err := r.Check(path); err != nil {
+	if err := r.checkLocal(path); err != nil {
 		return nil, err
 	}
 	if r.Plain() {
@@ -54,7 +60,7 @@ func (r *Roots) MkdirAll(path string) error {
 
 func (r *Roots) make(path string, direct func(string, os.FileMode) error, below func(*os.Root, string, os.FileMode) error) error {
 	const mode = 0o755
-	if err := r.Check(path); err != nil {
+	if err := r.checkLocal(path); err != nil {
 		return err
 	}
 	if r.Plain() {
@@ -70,7 +76,7 @@ func (r *Roots) make(path string, direct func(string, os.FileMode) error, below 
 // Rename renames a file or folder within one root, and replaces an existing target.
 func (r *Roots) Rename(from, to string) error {
 	for _, path := range []string{from, to} {
-		if err := r.Check(path); err != nil {
+		if err := r.checkLocal(path); err != nil {
 			return err
 		}
 	}
@@ -100,7 +106,7 @@ func (r *Roots) RemoveAll(path string) error {
 }
 
 func (r *Roots) remove(path string, direct func(string) error, below func(*os.Root, string) error) error {
-	if err := r.Check(path); err != nil {
+	if err := r.checkLocal(path); err != nil {
 		return err
 	}
 	if r.Plain() {

@@ -1,0 +1,147 @@
+package location
+
+import (
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+	"unicode"
+)
+
+// otherSpellings maps the schemes of other tools to ours.
+var otherSpellings = map[string]string{
+	"s3a": S3, "s3n": S3, "r2": S3, "gcs": Google,
+	"azure": Azure, "azblob": Azure, "abfs": Azure, "abfss": Azure, "wasb": Azure, "wasbs": Azure,
+}
+
+// secretParameters are the query parameters with which URLs are usually signed, in lower case.
+var secretParameters = []string{
+	"x-amz-signature", "x-amz-security-token", "x-goog-signature", "signature", "sig",
+	"token", "access_token", "api_key", "apikey", "password",
+}
+
+// settingParameters are the query parameters of an operator's URL.
+var settingParameters = []string{"endpoint", "region", "profile", "account"}
+
+// Check returns an error if a job may not name a URL. The error says what to do, and doesn't repeat the URL:
+// use Redacted for that. Local paths pass.
+func Check(path string) error {
+	l := Of(path)
+	if l.Scheme == "" {
+		return nil
+	}
+	if err := checkScheme(l.Scheme); err != nil {
+		return err
+	}
+	switch {
+	case hasUser(l) || hasParameter(path, secretParameters):
+		if l.IsWeb() {
+			return errors.New("a job can't hold credentials: pipe the file in, as in curl URL | millrace run … -")
+		}
+		return errors.New("a job can't hold credentials: remove them; they come from the environment")
+	case !l.IsWeb() && (hasParameter(path, settingParameters) || strings.Contains(path, "?s3_")):
+		return errors.New("a job can't hold a bucket's settings: set them in the environment, as with AWS_ENDPOINT_URL, or in the workers' --data-root")
+	case l.Bucket == "":
+		return errors.New("a name is missing after ://")
+	case !l.hasValidBucket():
+		return errors.New("the name after :// may have only letters, digits, dots, dashes and underscores")
+	case l.HasDots():
+		return errors.New("servers disagree on what `.` and `..` mean: give the URL without them")
+	}
+	return nil
+}
+
+func checkScheme(scheme string) error {
+	known, lower := []string{S3, Google, Azure, HTTPS, HTTP}, strings.ToLower(scheme)
+	switch {
+	case slices.Contains(known, scheme):
+		return nil
+	case slices.Contains(known, lower):
+		return fmt.Errorf("write %s:// in lower case", lower)
+	case otherSpellings[lower] != "":
+		return fmt.Errorf("write %s://BUCKET/PATH in place of %s://", otherSpellings[lower], scheme)
+	case lower == "file":
+		return errors.New("give the path without file://")
+	}
+	return fmt.Errorf("%s:// is not supported: use a path, s3://, gs://, az:// or https://", scheme)
+}
+
+func (l Location) hasValidBucket() bool {
+	marks := ".-_"
+	if l.IsWeb() {
+		marks += ":[]" // a port, or an IPv6 address
+	}
+	return !strings.ContainsFunc(l.Bucket, func(c rune) bool {
+		return !unicode.IsLetter(c) && !unicode.IsDigit(c) && !strings.ContainsRune(marks, c)
+	})
+}
+
+// hasUser reports whether a URL begins with user:password@. A secret key may hold a slash.
+func hasUser(l Location) bool {
+	_, afterColon, _ := strings.Cut(l.Bucket[strings.LastIndexByte(l.Bucket, ']')+1:], ":")
+	isPort := strings.Trim(afterColon, "0123456789") == ""
+	return strings.Contains(l.Bucket, "@") || !isPort && strings.Contains(l.Key, "@")
+}
+
+func hasParameter(path string, names []string) bool {
+	_, query, _ := strings.Cut(path, "?")
+	for pair := range strings.SplitSeq(query, "&") {
+		if name, _, ok := strings.Cut(pair, "="); ok && slices.Contains(names, strings.ToLower(name)) {
+			return true
+		}
+	}
+	return false
+}
+
+// Redacted returns a location without the parts of a URL that may be secret: its user and its parameters.
+func Redacted(path string) string {
+	if !IsURL(path) {
+		return path
+	}
+	if before, query, _ := strings.Cut(path, "?"); strings.Contains(query, "=") {
+		path = before
+	}
+	if l := Of(path); hasUser(l) {
+		return l.Scheme + "://" + path[strings.LastIndexByte(path, '@')+1:]
+	}
+	return path
+}
+
+// Names splits a URL's key as the most lenient server would. Servers and proxies may merge slashes, take a
+// backslash for a slash, and decode a web address more than once. Checks of access use it.
+func (l Location) Names() []string {
+	key := l.Key
+	if l.IsWeb() {
+		key, _, _ = strings.Cut(key, "?")
+		key = decodeFully(key)
+	}
+	return strings.FieldsFunc(key, func(c rune) bool { return c == '/' || c == '\\' })
+}
+
+// decodeFully decodes percent signs, also those that the decoding brings up. It keeps invalid ones.
+func decodeFully(text string) string {
+	var decoded []byte
+	for i := range len(text) {
+		decoded = append(decoded, text[i])
+		for at := len(decoded) - 3; at >= 0 && decoded[at] == '%'; at = len(decoded) - 3 {
+			c, err := url.PathUnescape(string(decoded[at:]))
+			if err != nil {
+				break
+			}
+			decoded = append(decoded[:at], c...)
+		}
+	}
+	return string(decoded)
+}
+
+// HasDots reports whether a server may take one of a URL's names for `.` or `..`.
+func (l Location) HasDots() bool {
+	return slices.ContainsFunc(l.Names(), func(name string) bool {
+		if end := strings.IndexAny(name, ";#?\x00"); end >= 0 && l.IsWeb() {
+			name = name[:end]
+		}
+		name = strings.TrimSpace(name)
+		return name == "." || name == ".."
+	})
+}

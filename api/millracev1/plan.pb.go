@@ -495,7 +495,9 @@ type Plan struct {
 	Scans []*Scan `protobuf:"bytes,31,rep,name=scans,proto3" json:"scans,omitempty"`
 	// The planner's stages, once a stage has replaced the later ones. Only the coordinator's state
 	// has them.
-	Original      []*StagePlan `protobuf:"bytes,32,rep,name=original,proto3" json:"original,omitempty"`
+	Original []*StagePlan `protobuf:"bytes,32,rep,name=original,proto3" json:"original,omitempty"`
+	// The CSV header that the assumed fragments must have; absent if there are none.
+	AssumedHeader *Header `protobuf:"bytes,50,opt,name=assumed_header,json=assumedHeader,proto3" json:"assumed_header,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -659,6 +661,13 @@ func (x *Plan) GetScans() []*Scan {
 func (x *Plan) GetOriginal() []*StagePlan {
 	if x != nil {
 		return x.Original
+	}
+	return nil
+}
+
+func (x *Plan) GetAssumedHeader() *Header {
+	if x != nil {
+		return x.AssumedHeader
 	}
 	return nil
 }
@@ -975,7 +984,10 @@ type Fragment struct {
 	Numbered bool `protobuf:"varint,12,opt,name=numbered,proto3" json:"numbered,omitempty"`
 	// An object's version when it was planned: its ETag, or its generation. Every read demands it.
 	// Empty for a local file.
-	Version       string `protobuf:"bytes,13,opt,name=version,proto3" json:"version,omitempty"`
+	Version string `protobuf:"bytes,13,opt,name=version,proto3" json:"version,omitempty"`
+	// Planning has not opened this object, and assumes that it is written like the sampled ones. Its
+	// reader checks that.
+	Assumed       bool `protobuf:"varint,50,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1099,6 +1111,13 @@ func (x *Fragment) GetVersion() string {
 		return x.Version
 	}
 	return ""
+}
+
+func (x *Fragment) GetAssumed() bool {
+	if x != nil {
+		return x.Assumed
+	}
+	return false
 }
 
 // Upload is a file that goes from the job's client to the coordinator's store.
@@ -3478,7 +3497,7 @@ var File_millrace_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\x92\x06\n" +
+	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xce\x06\n" +
 	"\x04Plan\x123\n" +
 	"\tfragments\x18\x01 \x03(\v2\x15.millrace.v1.FragmentR\tfragments\x12.\n" +
 	"\x06stages\x18\x02 \x03(\v2\x16.millrace.v1.StagePlanR\x06stages\x12+\n" +
@@ -3500,7 +3519,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\tfile_list\x18\x15 \x01(\v2\x15.millrace.v1.FileListR\bfileList\x12(\n" +
 	"\x05table\x18\x1e \x01(\v2\x12.millrace.v1.TableR\x05table\x12'\n" +
 	"\x05scans\x18\x1f \x03(\v2\x11.millrace.v1.ScanR\x05scans\x122\n" +
-	"\boriginal\x18  \x03(\v2\x16.millrace.v1.StagePlanR\boriginal\"\xb2\x01\n" +
+	"\boriginal\x18  \x03(\v2\x16.millrace.v1.StagePlanR\boriginal\x12:\n" +
+	"\x0eassumed_header\x182 \x01(\v2\x13.millrace.v1.HeaderR\rassumedHeader\"\xb2\x01\n" +
 	"\bFileList\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
@@ -3524,7 +3544,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\bversions\x18\x14 \x01(\tR\bversions\x12#\n" +
 	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessedB\t\n" +
 	"\a_memberB\x0e\n" +
-	"\f_time_format\"\x8e\x03\n" +
+	"\f_time_format\"\xa8\x03\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -3540,7 +3560,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	" \x01(\tR\x04name\x12\x16\n" +
 	"\x06header\x18\v \x01(\rR\x06header\x12\x1a\n" +
 	"\bnumbered\x18\f \x01(\bR\bnumbered\x12\x18\n" +
-	"\aversion\x18\r \x01(\tR\aversion\"\xff\x01\n" +
+	"\aversion\x18\r \x01(\tR\aversion\x12\x18\n" +
+	"\aassumed\x182 \x01(\bR\aassumed\"\xff\x01\n" +
 	"\x06Upload\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -3864,67 +3885,68 @@ var file_millrace_v1_plan_proto_depIdxs = []int32{
 	30, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
 	15, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
 	13, // 11: millrace.v1.Plan.original:type_name -> millrace.v1.StagePlan
-	0,  // 12: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
-	0,  // 13: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	42, // 14: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	18, // 15: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
-	2,  // 16: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
-	17, // 17: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
-	18, // 18: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
-	3,  // 19: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	40, // 20: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	16, // 21: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
-	15, // 22: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
-	14, // 23: millrace.v1.StagePlan.calls:type_name -> millrace.v1.Calls
-	30, // 24: millrace.v1.Scan.table:type_name -> millrace.v1.Table
-	1,  // 25: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
-	4,  // 26: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	27, // 27: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	31, // 28: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	32, // 29: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	37, // 30: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	33, // 31: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	24, // 32: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	22, // 33: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	34, // 34: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	35, // 35: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	36, // 36: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
-	20, // 37: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
-	21, // 38: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
-	30, // 39: millrace.v1.Step.tables:type_name -> millrace.v1.Table
-	19, // 40: millrace.v1.Step.needs:type_name -> millrace.v1.Needs
-	38, // 41: millrace.v1.Needs.labels:type_name -> millrace.v1.Needs.LabelsEntry
-	18, // 42: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	18, // 43: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	18, // 44: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	18, // 45: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 46: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	23, // 47: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	39, // 48: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 49: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	25, // 50: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 51: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 52: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	30, // 53: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	28, // 54: millrace.v1.SqlStep.selections:type_name -> millrace.v1.Selection
-	29, // 55: millrace.v1.Selection.rows:type_name -> millrace.v1.Condition
-	29, // 56: millrace.v1.Condition.operands:type_name -> millrace.v1.Condition
-	10, // 57: millrace.v1.Condition.column:type_name -> millrace.v1.Column
-	43, // 58: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	7,  // 59: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	10, // 60: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	44, // 61: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 62: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	45, // 63: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 64: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 65: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	40, // 66: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	46, // 67: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	68, // [68:68] is the sub-list for method output_type
-	68, // [68:68] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	9,  // 12: millrace.v1.Plan.assumed_header:type_name -> millrace.v1.Header
+	0,  // 13: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
+	0,  // 14: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
+	42, // 15: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	18, // 16: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
+	2,  // 17: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
+	17, // 18: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
+	18, // 19: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
+	3,  // 20: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
+	40, // 21: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	16, // 22: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
+	15, // 23: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
+	14, // 24: millrace.v1.StagePlan.calls:type_name -> millrace.v1.Calls
+	30, // 25: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	1,  // 26: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
+	4,  // 27: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
+	27, // 28: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	31, // 29: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	32, // 30: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	37, // 31: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	33, // 32: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	24, // 33: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	22, // 34: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	34, // 35: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	35, // 36: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	36, // 37: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	20, // 38: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
+	21, // 39: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
+	30, // 40: millrace.v1.Step.tables:type_name -> millrace.v1.Table
+	19, // 41: millrace.v1.Step.needs:type_name -> millrace.v1.Needs
+	38, // 42: millrace.v1.Needs.labels:type_name -> millrace.v1.Needs.LabelsEntry
+	18, // 43: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	18, // 44: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	18, // 45: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	18, // 46: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 47: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	23, // 48: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	39, // 49: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 50: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	25, // 51: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 52: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 53: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	30, // 54: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	28, // 55: millrace.v1.SqlStep.selections:type_name -> millrace.v1.Selection
+	29, // 56: millrace.v1.Selection.rows:type_name -> millrace.v1.Condition
+	29, // 57: millrace.v1.Condition.operands:type_name -> millrace.v1.Condition
+	10, // 58: millrace.v1.Condition.column:type_name -> millrace.v1.Column
+	43, // 59: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	7,  // 60: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	10, // 61: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	44, // 62: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 63: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	45, // 64: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 65: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 66: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	40, // 67: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	46, // 68: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	69, // [69:69] is the sub-list for method output_type
+	69, // [69:69] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }

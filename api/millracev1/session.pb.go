@@ -65,6 +65,8 @@ const (
 	// The worker's process crashed, and its supervisor started another. The batch runs again, alone on
 	// a worker. It costs no retry. Only the coordinator sets this class.
 	OutcomeClass_OUTCOME_CLASS_CRASHED OutcomeClass = 15
+	// A bucket or web server kept failing. The batch is retried whole, and none of its records is set aside.
+	OutcomeClass_OUTCOME_CLASS_UNAVAILABLE OutcomeClass = 16
 )
 
 // Enum value maps for OutcomeClass.
@@ -86,6 +88,7 @@ var (
 		13: "OUTCOME_CLASS_BAD_DATA",
 		14: "OUTCOME_CLASS_EXPIRED",
 		15: "OUTCOME_CLASS_CRASHED",
+		16: "OUTCOME_CLASS_UNAVAILABLE",
 	}
 	OutcomeClass_value = map[string]int32{
 		"OUTCOME_CLASS_UNSPECIFIED":     0,
@@ -104,6 +107,7 @@ var (
 		"OUTCOME_CLASS_BAD_DATA":        13,
 		"OUTCOME_CLASS_EXPIRED":         14,
 		"OUTCOME_CLASS_CRASHED":         15,
+		"OUTCOME_CLASS_UNAVAILABLE":     16,
 	}
 )
 
@@ -3289,7 +3293,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12\x1d\n" +
 	"\n" +
 	"if_waiting\x18\x02 \x01(\bR\tifWaiting\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason*\xdd\x03\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason*\xfc\x03\n" +
 	"\fOutcomeClass\x12\x1d\n" +
 	"\x19OUTCOME_CLASS_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OUTCOME_CLASS_DONE\x10\x01\x12!\n" +
@@ -3307,7 +3311,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x14OUTCOME_CLASS_UNABLE\x10\f\x12\x1a\n" +
 	"\x16OUTCOME_CLASS_BAD_DATA\x10\r\x12\x19\n" +
 	"\x15OUTCOME_CLASS_EXPIRED\x10\x0e\x12\x19\n" +
-	"\x15OUTCOME_CLASS_CRASHED\x10\x0f*\x9a\x01\n" +
+	"\x15OUTCOME_CLASS_CRASHED\x10\x0f\x12\x1d\n" +
+	"\x19OUTCOME_CLASS_UNAVAILABLE\x10\x10*\x9a\x01\n" +
 	"\tLeaseKind\x12\x1a\n" +
 	"\x16LEASE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEASE_KIND_PLAN\x10\x01\x12\x16\n" +

@@ -62,6 +62,7 @@ var failures = [plan.Classes]struct {
 	plan.ClassBadData:      {spends: true, certain: true, halves: true, outage: true},
 	plan.ClassExpired:      {spends: true, free: true, excludes: fromBatch, reason: why.Failed},
 	plan.ClassCrashed:      {}, // see isolate
+	plan.ClassUnavailable:  {spends: true, excludes: fromBatch, blames: true, reason: why.Failed},
 }
 
 // attemptError describes a failed attempt.
@@ -166,6 +167,8 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 		l.failJobBy(t, FailedForGood)
 	case spends && t.work.job.overBudget():
 		l.failJobBy(t, spentReason(t)+overBudget)
+	case class == plan.ClassUnavailable && (t.usedUp() || l.exhausted(t)): // no record is at fault
+		l.failJobBy(t, spentReason(t))
 	case t.usedUp():
 		l.abandon(t)
 	case class == plan.ClassExpired && spends && l.exhausted(t): // no record is known to be bad, so none is set aside

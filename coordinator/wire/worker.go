@@ -93,7 +93,7 @@ const maxNameBytes = 500
 // the ledger keeps, except in a plan. An invalid plan or output turns a success into a failure.
 func checkOutcome(o *pb.Outcome) {
 	o.Kind, o.Failure = known(o.Kind), api.ClipFailure(o.Failure)
-	if o.Class <= plan.ClassUnspecified || o.Class >= plan.ClassExpired { // from a newer worker
+	if o.Class <= plan.ClassUnspecified || o.Class >= plan.ClassExpired && o.Class != plan.ClassUnavailable { // from a newer worker
 		o.Class = plan.ClassRetryable
 	}
 	if r := o.Range; r != nil {

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"path/filepath"
 	"slices"
 
@@ -18,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
@@ -99,7 +99,7 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 		lease.Splits = lease.GetSplits()[i : i+1]
 		return nil
 	}
-	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == pb.Unit_UNIT_RECORDS || isUploaded(job, source) || isUnchanged(source)) {
+	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == pb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isUnchanged(ctx, source)) {
 		return nil
 	}
 	switch as := plan.GetFormat(); {
@@ -118,10 +118,10 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	return a.substitute(ctx, job, lease, source, text)
 }
 
-// isUnchanged reports whether a file is on this machine, and unchanged since planning.
-func isUnchanged(f *pb.Fragment) bool {
-	info, err := os.Stat(f.GetPath())
-	return err == nil && info.Size() == f.GetSizeBytes() && info.ModTime().UnixNano() == f.GetModifiedUnixNanos()
+// isUnchanged reports whether a file can be read here, and is unchanged since planning.
+func (a *Agent) isUnchanged(ctx context.Context, f *pb.Fragment) bool {
+	now, err := source.Current(ctx, f, a.config.Roots)
+	return err == nil && proto.Equal(now, f)
 }
 
 func isUploaded(job *pb.JobContext, f *pb.Fragment) bool {
@@ -150,7 +150,7 @@ func (a *Agent) substitute(ctx context.Context, job *pb.JobContext, lease *pb.Le
 		Table: table != nil, TableName: table.GetName(),
 	})
 	f.SizeBytes, f.Extent, f.Records, f.Compression, f.Whole = size, size, -1, pb.Compression_COMPRESSION_NONE, false
-	f.Numbered = false
+	f.Numbered, f.Assumed = false, false
 	lease.Splits = []*pb.Split{{To: size, Source: f}}
 	if csv := plan.GetCsv(); csv != nil {
 		csv.Skip = nil

@@ -16,10 +16,11 @@ func (a *Agent) verify(ctx context.Context, lease *pb.Lease, job *pb.JobContext)
 	if err != nil {
 		return err
 	}
-	if len(a.runner.Uploads.Of(ctx, job).Inputs()) > 0 {
-		return nil // paths are looked up among the uploads, and never opened
-	}
+	uploaded := len(a.runner.Uploads.Of(ctx, job).Inputs()) > 0
 	for _, split := range lease.GetSplits() {
+		if uploaded && !source.IsObject(split.GetSource()) { // its path is looked up among the uploads, and never opened
+			continue
+		}
 		if path := split.GetSource().GetPath(); path != "" && !scope.Contains(path) {
 			return planner.Forged("it reads %s, which is not in the job's source", path)
 		}

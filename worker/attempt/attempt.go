@@ -129,6 +129,8 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	}
 	var damage atomic.Pointer[store.Damage]
 	ctx = store.WatchDamage(remote.WithLease(ctx, r.Proof(lease)), &damage)
+	var unread atomic.Pointer[processor.Failure]
+	ctx = source.WatchReads(ctx, &unread)
 	lease, job, err := r.complete(ctx, lease, job)
 	if err == nil && r.ReadsEdited {
 		lease, err = r.withEdits(ctx, lease, job)
@@ -140,6 +142,9 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	}
 	if err == nil {
 		err = live.tooManySkipped(lease.GetMaySkip())
+	}
+	if failed := unread.Load(); failed != nil && (err != nil || !survivesRead(outcome, job)) {
+		err = failed
 	}
 	if d := damage.Load(); d != nil { // no retry can help, and neither the worker nor a record is at fault
 		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
@@ -164,6 +169,13 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 		outcome.Class, outcome.Failure = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, bad
 	}
 	return outcome
+}
+
+// survivesRead reports whether an attempt's success counts although an object could not be read. A batch of
+// calls may have stopped before that object, and a stream keeps its table as it was.
+func survivesRead(outcome *pb.Outcome, job *pb.JobContext) bool {
+	stop := outcome.GetStop()
+	return stop != nil && stop.GetFailure() == nil || job.GetStage().GetCut().GetSerial()
 }
 
 // Unfinished returns the outcome of an attempt whose context has ended, without waiting for the attempt.
@@ -380,6 +392,10 @@ func collectedFormat(lease *pb.Lease, job *pb.JobContext) pb.Format {
 // classify returns the class and the failure for an attempt's error.
 func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *pb.JobContext) (pb.OutcomeClass, *pb.Failure) {
 	failure, classified := errors.AsType[*processor.Failure](err)
+	if !classified {
+		failure = source.RequestFailure(err)
+		classified = failure != nil
+	}
 	cause := context.Cause(ctx)
 	switch stopped, byFailure := errors.AsType[*processor.Failure](cause); {
 	case byFailure:

@@ -1,12 +1,14 @@
 package attempt
 
 import (
+	"cmp"
 	"context"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // withEdits returns a lease that reads its files as they are now. It changes only splits whose bounds
@@ -14,26 +16,28 @@ import (
 func (r *Runner) withEdits(ctx context.Context, lease *pb.Lease, job *pb.JobContext) (*pb.Lease, error) {
 	lease = proto.CloneOf(lease)
 	_, plan := api.Scanned(job)
+	var fragments []*pb.Fragment
 	for _, s := range lease.GetSplits() {
-		f := s.GetSource()
-		info, err := r.Roots.Stat(f.GetPath())
+		fragments = append(fragments, cmp.Or(s.GetSource(), &pb.Fragment{}))
+	}
+	return lease, source.Options{Threads: 1}.ForEach(ctx, fragments, func(i int) error {
+		s, f := lease.GetSplits()[i], fragments[i]
+		now, err := source.Current(ctx, f, r.Roots)
 		whole := f.GetUnit() == pb.Unit_UNIT_BYTES && s.GetFrom() == 0 && s.GetTo() == max(f.GetSizeBytes(), 1)
 		counted := f.GetNumbered() && !f.GetWhole()
 		switch {
-		case err != nil, info.Size() == f.GetSizeBytes() && info.ModTime().UnixNano() == f.GetModifiedUnixNanos():
-			continue
+		case err != nil, proto.Equal(now, f):
+			return nil
 		case counted, plan.GetFormat() == pb.Format_FORMAT_FILES:
 		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil: // it reports no positions
-			f.Extent, s.To = max(info.Size(), 1), max(info.Size(), 1)
+			f.Extent, s.To = max(now.GetSizeBytes(), 1), max(now.GetSizeBytes(), 1)
 		default:
-			continue
+			return nil
 		}
-		f.SizeBytes, f.ModifiedUnixNanos = info.Size(), info.ModTime().UnixNano()
+		f.SizeBytes, f.ModifiedUnixNanos, f.Version = now.GetSizeBytes(), now.GetModifiedUnixNanos(), now.GetVersion()
 		if counted {
-			if err := r.reader(job, nil).CheckCount(ctx, f); err != nil {
-				return lease, err
-			}
+			return r.reader(job, nil).CheckCount(ctx, f)
 		}
-	}
-	return lease, nil
+		return nil
+	})
 }

@@ -36,7 +36,8 @@ const (
 	ClassBadData       = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 	ClassExpired       = pb.OutcomeClass_OUTCOME_CLASS_EXPIRED
 	ClassCrashed       = pb.OutcomeClass_OUTCOME_CLASS_CRASHED
-	Classes            = ClassCrashed + 1
+	ClassUnavailable   = pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE
+	Classes            = ClassUnavailable + 1
 )
 
 // Succeeded reports whether an attempt of a class has an output that may count.

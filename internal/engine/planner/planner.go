@@ -198,10 +198,13 @@ func (p *planner) openSQL(ctx context.Context) error {
 	return nil
 }
 
-// failure converts a source's problem or a query's refusal to a failure.
+// failure converts a source's problem, a failed request or a query's refusal to a failure.
 func failure(err error) error {
 	if known, ok := errors.AsType[*processor.Failure](err); ok {
 		return known
+	}
+	if failed := source.RequestFailure(err); failed != nil {
+		return failed
 	}
 	if refused, ok := errors.AsType[*derive.Refusal](err); ok {
 		return processor.Fatal("%s", refused.Message)

@@ -48,7 +48,7 @@ func (p *planner) markReplans() {
 		if step != nil && sum == nil {
 			hash := sha256.New()
 			for _, f := range p.plan.GetFragments() {
-				fmt.Fprintln(hash, f.GetSizeBytes(), f.GetModifiedUnixNanos(), f.GetPath())
+				fmt.Fprintln(hash, f.GetSizeBytes(), f.GetModifiedUnixNanos(), f.GetPath()+f.GetVersion())
 			}
 			sum = hash.Sum(nil)
 		}

@@ -183,11 +183,13 @@ func verifyTable(t *pb.Table, spec *pb.JobSpec, tables func() ([]*pb.Table, erro
 			return processor.Unable("the job needs SQL to find the table %q, but %v", t.GetName(), duckdb.ErrNotBuilt)
 		}
 		return Forged("it reads a table %q", t.GetName())
-	case deps.Uploads.Table(t) != nil: // paths are looked up among the uploads, and never opened
-		return nil
 	}
+	uploaded := deps.Uploads.Table(t) != nil
 	scope, err := source.ScopeOf(t.GetSource())
 	for _, f := range t.GetFiles().GetFragments() {
+		if uploaded && !source.IsObject(f) { // its path is looked up among the uploads, and never opened
+			continue
+		}
 		if err == nil && !scope.Contains(f.GetPath()) {
 			err = Forged("it reads %s, which is not in the table %q", f.GetPath(), t.GetName())
 		}

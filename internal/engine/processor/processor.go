@@ -101,6 +101,8 @@ type Part struct {
 	File func() (*os.File, error)
 	// Path returns a local path of the file, and fetches the file if necessary; nil if that is Name.
 	Path func() (string, error)
+	// Download copies an object to a new local file; nil unless the part is in a bucket or on a web server.
+	Download func(ctx context.Context, path string) error
 	// Check returns INPUT_GONE if the file has changed since planning. Call it after reading by path.
 	Check func() error
 

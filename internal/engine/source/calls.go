@@ -30,7 +30,7 @@ func (r *Reader) Number(ctx context.Context, fragments []*pb.Fragment, exactByte
 		total += f.GetSizeBytes()
 	}
 	if total <= exactBytes {
-		return 1, r.options.each(ctx, len(fragments), func(i int) error {
+		return 1, r.options.ForEach(ctx, fragments, func(i int) error {
 			records, _, err := r.count(ctx, fragments[i], math.MaxInt64)
 			setRecords(fragments[i], records)
 			return err

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // CopyTable copies a table's files, as they are, into a new folder of the worker's own. They keep
@@ -20,26 +21,27 @@ func CopyTable(ctx context.Context, t *pb.Table, o Options, folder string) (path
 	if err != nil || len(fragments) == 0 {
 		return folder, err
 	}
-	base := filepath.Dir(fragments[0].GetPath())
+	base := location.Dir(fragments[0].GetPath())
 	for _, f := range fragments {
-		for base != filepath.Dir(base) && !strings.HasPrefix(f.GetPath(), base+"/") {
-			base = filepath.Dir(base)
+		for base != location.Dir(base) && !strings.HasPrefix(f.GetPath(), base+"/") {
+			base = location.Dir(base)
 		}
 	}
-	for _, f := range fragments {
-		path = filepath.Join(folder, filepath.Clean("/"+strings.TrimPrefix(f.GetPath(), base)))
-		if err := cmp.Or(ctx.Err(), copyFile(f, o, path)); err != nil {
-			return "", err
-		}
+	pathOf := func(i int) string {
+		return filepath.Join(folder, filepath.Clean("/"+strings.TrimPrefix(location.WithoutQuery(fragments[i].GetPath()), base)))
 	}
-	if entries := t.GetSource().GetFiles(); len(fragments) == 1 && len(entries) == 1 && filepath.Base(entries[0]) == filepath.Base(path) {
+	if err := o.ForEach(ctx, fragments, func(i int) error { return copyFile(ctx, fragments[i], o, pathOf(i), 0o400) }); err != nil {
+		return "", err
+	}
+	path = pathOf(0)
+	if entries := t.GetSource().GetFiles(); len(fragments) == 1 && len(entries) == 1 && location.Base(entries[0]) == filepath.Base(path) {
 		return path, nil
 	}
 	return folder, nil
 }
 
-func copyFile(f *pb.Fragment, o Options, path string) error {
-	from, err := openChecked(f, o)
+func copyFile(ctx context.Context, f *pb.Fragment, o Options, path string, mode os.FileMode) error {
+	from, err := openChecked(ctx, f, o)
 	if err != nil {
 		return err
 	}
@@ -47,7 +49,7 @@ func copyFile(f *pb.Fragment, o Options, path string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
-	to, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o400)
+	to, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 	if err != nil {
 		return err
 	}

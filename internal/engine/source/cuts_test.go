@@ -209,7 +209,7 @@ func TestNeighbouringSplitsReadLittle(t *testing.T) {
 	fragments, s := planned(t, src)
 	r, read := NewReader(src, &pb.Plan{Format: s.Format}, Options{Starts: &Starts{}}), 0
 	for from := int64(size/2 + 3); from < size; from += step {
-		file, err := openChecked(fragments[0], r.options)
+		file, err := openChecked(t.Context(), fragments[0], r.options)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -9,11 +9,12 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // FormatCalled returns the format that a file's extension names; unspecified if there is none.
 func FormatCalled(path string) pb.Format {
-	_, name := api.CompressionOf(strings.ToLower(filepath.Base(path)))
+	_, name := api.CompressionOf(strings.ToLower(location.Base(path)))
 	switch filepath.Ext(name) {
 	case ".csv", ".tsv", ".tab", ".psv":
 		return pb.Format_FORMAT_CSV

@@ -24,6 +24,7 @@ type Record struct {
 
 // Each calls f for each record of the splits, until f fails. Most limits Record.Start, in bytes.
 func (r *Reader) Each(ctx context.Context, splits []*pb.Split, most int, f func(Record) error) error {
+	r = r.over(splits)
 	for i, part := range r.Parts(splits) {
 		undivided, err := r.undivided(ctx, splits[i])
 		switch {
@@ -143,7 +144,7 @@ func (r *Reader) eachFile(ctx context.Context, s *pb.Split, most int, f func(Rec
 	if isText(r.input.Format) {
 		in, err = r.withHead(s)(ctx)
 	} else {
-		in, err = openCompressed(s.GetSource(), r.options)
+		in, err = openCompressed(ctx, s.GetSource(), r.options)
 	}
 	if err != nil {
 		return err

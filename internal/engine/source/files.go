@@ -51,7 +51,7 @@ func (r *Reader) fileRecords(ctx context.Context, f *pb.Fragment) processor.Reco
 		} else if format.Find(r.input.Columns, Content) == nil {
 			yield(pathAndSize(f), nil)
 		} else {
-			yield(r.readFile(f))
+			yield(r.readFile(ctx, f))
 		}
 	}
 }
@@ -63,12 +63,12 @@ func pathAndSize(f *pb.Fragment) arrow.RecordBatch {
 }
 
 // readFile returns a file's record with its content.
-func (r *Reader) readFile(f *pb.Fragment) (arrow.RecordBatch, error) {
+func (r *Reader) readFile(ctx context.Context, f *pb.Fragment) (arrow.RecordBatch, error) {
 	if size, most := f.GetSizeBytes(), r.input.MaxRecordBytes; size > most {
 		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA,
 			"%s has %d bytes, and a record may have %d: raise --max-record, or use the column path instead of content", f.GetPath(), size, most)
 	}
-	file, err := openChecked(f, r.options)
+	file, err := openChecked(ctx, f, r.options)
 	if err != nil {
 		return nil, err
 	}

@@ -70,6 +70,7 @@ type place struct {
 // places calls f for each record of a batch, until f fails.
 func (r *Reader) places(ctx context.Context, splits []*pb.Split, f func(place) error) error {
 	var index, start int64
+	r = r.over(splits)
 	for i, part := range r.Parts(splits) {
 		s, before := splits[i], index
 		byBytes, last := part.Open != nil && part.Name != "" && !r.numbered(s.GetSource()), s.GetTo()-1-s.GetFrom()

@@ -11,7 +11,7 @@ import (
 // Index sets the Cuts of fragments at every n records. An empty line counts as a record; a
 // header doesn't. A whole fragment stays whole, and one without a cut becomes whole.
 func (r *Reader) Index(ctx context.Context, fragments []*pb.Fragment, n int64) error {
-	return r.options.each(ctx, len(fragments), func(i int) error {
+	return r.options.ForEach(ctx, fragments, func(i int) error {
 		switch f := fragments[i]; {
 		case f.GetWhole():
 		case f.GetUnit() != pb.Unit_UNIT_BYTES || f.GetNumbered():

@@ -1,6 +1,9 @@
 package source
 
 import (
+	"cmp"
+	"context"
+	"errors"
 	"io/fs"
 	"path/filepath"
 	"regexp"
@@ -8,7 +11,9 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // lakeFormat is a table format whose log says which Parquet files, and which of their rows, belong to
@@ -17,13 +22,14 @@ type lakeFormat struct {
 	name   string
 	log    string // a folder in the table's folder
 	entry  string // a pattern for a file in that folder, if the folder's name is no proof
+	data   string // the folder of the Parquet files, if they have their own
 	reader string
 }
 
 var lakeFormats = []lakeFormat{
 	{name: "a Delta table", log: "_delta_log", reader: "DuckDB's delta_scan"},
 	{name: "a Hudi table", log: ".hoodie", reader: "Spark"},
-	{name: "an Iceberg table", log: "metadata", entry: `^v?[0-9].*\.metadata\.json`, reader: "DuckDB's iceberg_scan"},
+	{name: "an Iceberg table", log: "metadata", data: "data", entry: `^v?[0-9].*\.metadata\.json`, reader: "DuckDB's iceberg_scan"},
 }
 
 // isIn reports whether a folder is a table of the format.
@@ -39,23 +45,99 @@ func (l lakeFormat) isIn(folder string, in *roots.Roots) bool {
 	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return name.MatchString(e.Name()) })
 }
 
-// LakeProblem returns a problem if one of a source's Parquet files lies in a Delta, Hudi or Iceberg
+// LakeProblem returns a problem if one of a source's local Parquet files lies in a Delta, Hudi or Iceberg
 // table. A source that is one file by its own name may be read, and so may a table's hidden folders.
 func LakeProblem(src *pb.Source, parquet []*pb.Fragment, in *roots.Roots) error {
 	seen := map[string]bool{}
 	for _, f := range parquet {
-		if entries := src.GetFiles(); len(entries) == 1 && filepath.Clean(entries[0]) == f.GetName() {
-			return nil
+		if entries := src.GetFiles(); IsObject(f) || len(entries) == 1 && filepath.Clean(entries[0]) == f.GetName() {
+			continue
 		}
-		for folder := filepath.Dir(f.GetPath()); !seen[folder]; folder = filepath.Dir(folder) {
-			seen[folder] = true
+		for _, folder := range foldersAbove(f, seen) {
 			if i := slices.IndexFunc(lakeFormats, func(l lakeFormat) bool { return l.isIn(folder, in) }); i >= 0 {
-				return Problemf("%s: is %s, whose files also hold deleted and replaced rows: export it to Parquet first, for example with %s",
-					folder, lakeFormats[i].name, lakeFormats[i].reader)
+				return lakeFormats[i].problem(folder)
 			}
-			if name := filepath.Base(folder); hidden(name) && !strings.Contains(name, "=") {
-				break
+		}
+	}
+	return nil
+}
+
+func (l lakeFormat) problem(folder string) error {
+	return Problemf("%s: is %s, whose files also hold deleted and replaced rows: export it to Parquet first, for example with %s", folder, l.name, l.reader)
+}
+
+// foldersAbove returns the folders that may be a file's table, unless they were seen before.
+func foldersAbove(f *pb.Fragment, seen map[string]bool) (folders []string) {
+	for folder := location.Dir(f.GetPath()); !seen[folder]; folder = location.Dir(folder) {
+		seen[folder], folders = true, append(folders, folder)
+		if name := location.Base(folder); hidden(name) && !strings.Contains(name, "=") {
+			break
+		}
+	}
+	return folders
+}
+
+// remoteLakeProblem is LakeProblem for objects. It asks only for the logs that a listing has met, and for
+// those of the table that an entry may be a part of.
+func remoteLakeProblem(ctx context.Context, src *pb.Source, listings []*listing) error {
+	var checks []func() error
+	asked := map[string]bool{}
+	for _, l := range listings {
+		if l == nil || l.entry.IsWeb() || l.isFile && len(listings) == 1 {
+			continue
+		}
+		l.suspectEnclosingTable()
+		var folders []string
+		seen := map[string]bool{}
+		for _, f := range l.files {
+			if cmp.Or(src.GetFormat(), FormatCalled(f.GetPath())) == pb.Format_FORMAT_PARQUET {
+				folders = append(folders, foldersAbove(f, seen)...)
 			}
+		}
+		for _, folder := range folders {
+			for _, lake := range lakeFormats {
+				if log := location.Join(folder, lake.log); l.logs[log] && !asked[log] {
+					asked[log], checks = true, append(checks, func() error { return lake.checkIn(ctx, l.bucket, folder) })
+				}
+			}
+		}
+	}
+	return Options{Threads: bucket.Requests}.each(ctx, len(checks), func(i int) error { return checks[i]() })
+}
+
+// suspectEnclosingTable adds the logs that the listing can't have met, as for table/year=2026,
+// table/part-*.parquet or Iceberg's table/data.
+func (l *listing) suspectEnclosingTable() {
+	prefix := l.entry.Key
+	if hasMeta(prefix) {
+		prefix = keyPatterns(prefix)[0].prefix()
+	} else if !l.isFile {
+		prefix = folderPattern(prefix).prefix()
+	}
+	listed := l.entry.WithKey("") + "/" + prefix
+	table := location.Dir(listed)
+	for table != location.Dir(table) && strings.Contains(location.Base(table), "=") {
+		table = location.Dir(table)
+	}
+	for _, lake := range lakeFormats {
+		log := location.Join(table, lake.log)
+		if location.Base(table) == lake.data {
+			log = location.Join(location.Dir(table), lake.log)
+		}
+		l.logs[log] = l.logs[log] || !strings.HasPrefix(log, listed)
+	}
+}
+
+// checkIn returns a problem if a bucket's folder is a table of the format. A log that may not be listed is
+// no proof.
+func (l lakeFormat) checkIn(ctx context.Context, b bucket.Bucket, folder string) error {
+	log, name := location.Of(location.Join(folder, l.log)).Key+"/", regexp.MustCompile(l.entry)
+	for o, err := range b.List(ctx, log, "", true) {
+		switch {
+		case errors.Is(err, bucket.ErrUnavailable):
+			return err
+		case err == nil && name.MatchString(strings.TrimPrefix(o.Key, log)):
+			return l.problem(folder)
 		}
 	}
 	return nil

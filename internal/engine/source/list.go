@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -17,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // List returns the fragments of a source, in the order of its entries. The files of a folder,
@@ -26,7 +28,7 @@ import (
 // as often as its own path is given. Links are followed, unless they form a loop or lead out of
 // the data roots.
 //
-// The fragments of files have a path, a size and a time; Sniff completes them.
+// The fragments of files have a path, a size and a time, and objects a version; Sniff completes them.
 func List(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
 	list, err := ListNames(ctx, src, o)
 	if err != nil {
@@ -66,13 +68,8 @@ func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 		return inlineFragment(int64(len(records))), nil
 	case src.GetStdin():
 		return nil, Problemf("-: standard input reaches workers as a file only")
-	case o.uploaded():
-		var list []*pb.Fragment
-		for _, file := range o.Uploads.Inputs() {
-			list = append(list, &pb.Fragment{Path: file.GetPath(), Name: file.GetName()})
-			measure(list[len(list)-1], uploads.Info(file))
-		}
-		return list, nil
+	case o.uploaded() && !slices.ContainsFunc(src.GetFiles(), location.IsURL):
+		return uploadedFragments(o.Uploads), nil
 	case len(src.GetFiles()) == 0:
 		return nil, Problemf("source: names no files, records or range")
 	}
@@ -94,23 +91,43 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	if err != nil {
 		return nil, err
 	}
+	listings, err := listURLs(ctx, src, o)
+	if err != nil {
+		return nil, err
+	}
 	var list []*pb.Fragment
 	w, named := &walker{ctx: ctx, roots: o.Roots, skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
-	for _, entry := range src.GetFiles() {
-		paths, isFile, err := w.entry(entry, Below(src, entry))
-		if err != nil {
-			return nil, err
+	add := func(path string, isFile bool, f *pb.Fragment) {
+		again, known := named[path]
+		if len(src.GetFiles()) > 1 { // one entry names no file twice
+			named[path] = again || isFile
 		}
-		for _, path := range paths {
-			again, known := named[path]
-			if len(src.GetFiles()) > 1 { // one entry names no file twice
-				named[path] = again || isFile
+		if !known || again && isFile {
+			list = append(list, f)
+		}
+	}
+	uploaded := uploadedFragments(o.Uploads)
+	for i, entry := range src.GetFiles() {
+		switch l := listings[i]; {
+		case l != nil:
+			maps.Copy(w.skipped, l.skipped)
+			for _, f := range l.files {
+				add(f.GetPath(), l.isFile, f)
 			}
-			if !known || again && isFile {
-				list = append(list, &pb.Fragment{Path: resolveCopy(path), Name: givenName(path, entry, folder)})
+		case o.uploaded(): // the client has listed the entry
+			n := leadingIn(&pb.Source{Folder: src.GetFolder(), Files: []string{entry}}, uploaded)
+			list, uploaded = append(list, uploaded[:n]...), uploaded[n:]
+		default:
+			paths, isFile, err := w.entry(entry, Below(src, entry))
+			if err != nil {
+				return nil, err
+			}
+			for _, path := range paths {
+				add(path, isFile, &pb.Fragment{Path: resolveCopy(path), Name: givenName(path, entry, folder)})
 			}
 		}
 	}
+	list = append(list, uploaded...)
 	if o.Note != nil {
 		w.noteSkipped(list, func(path string) string { return givenName(path, src.GetFiles()[0], folder) }, o.Note)
 	}
@@ -121,6 +138,23 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 		return nil, Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", list[i].GetPath())
 	}
 	return list, nil
+}
+
+func uploadedFragments(files *uploads.Files) (list []*pb.Fragment) {
+	for _, file := range files.Inputs() {
+		list = append(list, &pb.Fragment{Path: file.GetPath(), Name: file.GetName()})
+		measure(list[len(list)-1], uploads.Info(file))
+	}
+	return list
+}
+
+// leadingIn counts the first fragments that a source names.
+func leadingIn(src *pb.Source, fragments []*pb.Fragment) (n int) {
+	scope, err := ScopeOf(src)
+	for err == nil && n < len(fragments) && scope.Contains(fragments[n].GetPath()) {
+		n++
+	}
+	return n
 }
 
 // noteSkipped counts what the entries match but the list lacks. Another entry may have named it.
@@ -159,7 +193,7 @@ func givenName(path, entry, folder string) string {
 	if name, ok := pipeName(path); ok {
 		return name
 	}
-	if filepath.IsAbs(entry) {
+	if location.IsAbs(entry) || location.IsURL(path) {
 		return path
 	}
 	up := ""
@@ -265,7 +299,7 @@ func isOutside(err error) bool { return errors.As(err, new(*roots.Outside)) }
 
 // outside returns the problem of a path that is not served. No worker serves a relative path.
 func outside(path string, err error) error {
-	if !filepath.IsAbs(path) {
+	if !location.IsAbs(path) {
 		return Problemf("%s: can't be used: %w", path, err)
 	}
 	return &Problem{err, Outside}

@@ -31,7 +31,7 @@ func span(s *pb.Split) (from, to int64) {
 // openNumbered opens the text of a split of a numbered file.
 func (r *Reader) openNumbered(ctx context.Context, s *pb.Split) (_ io.ReadCloser, err error) {
 	f := s.GetSource()
-	content, err := openCompressed(f, r.options)
+	content, err := openCompressed(ctx, f, r.options)
 	if err != nil {
 		return nil, err
 	}

@@ -17,11 +17,12 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
 )
 
 // openChecked opens a fragment's file, if it is unchanged since planning.
-func openChecked(f *pb.Fragment, o Options) (File, error) {
-	file, err := o.open(f.GetPath())
+func openChecked(ctx context.Context, f *pb.Fragment, o Options) (File, error) {
+	file, err := o.open(ctx, f)
 	if err != nil {
 		return nil, openError(f, err)
 	}
@@ -56,6 +57,25 @@ func verify(file File, f *pb.Fragment) error {
 	return nil
 }
 
+// Current returns a copy of a fragment with the size, time and version that its file has now.
+func Current(ctx context.Context, f *pb.Fragment, in *roots.Roots) (*pb.Fragment, error) {
+	now := proto.CloneOf(f)
+	if !IsObject(f) {
+		info, err := in.Stat(f.GetPath())
+		if err == nil {
+			now.SizeBytes, now.ModifiedUnixNanos = info.Size(), info.ModTime().UnixNano()
+		}
+		return now, err
+	}
+	b, key, err := in.Bucket(f.GetPath())
+	if err != nil {
+		return nil, err
+	}
+	o, err := b.Stat(ctx, key)
+	now.SizeBytes, now.Version = o.Size, o.Version
+	return now, err
+}
+
 func gone(f *pb.Fragment, text string) error {
 	return processor.InputGone("%s %s: run the job again to read it as it is now", f.GetPath(), text)
 }
@@ -71,8 +91,8 @@ type decompressor struct {
 }
 
 // openCompressed opens the content of a file. A plain file is read as it is.
-func openCompressed(f *pb.Fragment, o Options) (*decompressor, error) {
-	file, err := openChecked(f, o)
+func openCompressed(ctx context.Context, f *pb.Fragment, o Options) (*decompressor, error) {
+	file, err := openChecked(ctx, f, o)
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +114,7 @@ func openCompressed(f *pb.Fragment, o Options) (*decompressor, error) {
 	return d, nil
 }
 
-// Unpack opens the content of a file if its first bytes show a compression. Otherwise it returns nil.
+// Unpack opens the content of a local file if its first bytes show a compression. Otherwise it returns nil.
 func Unpack(f *pb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
 	c := compressionOf(start)
 	if c == pb.Compression_COMPRESSION_NONE {
@@ -102,7 +122,7 @@ func Unpack(f *pb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
 	}
 	f = proto.CloneOf(f)
 	f.Compression = c
-	return openCompressed(f, o)
+	return openCompressed(context.Background(), f, o)
 }
 
 var (

@@ -51,6 +51,7 @@ func (r *Reader) Input(splits []*pb.Split) processor.Input {
 // gives a failure of class INPUT_GONE, when it is opened or at its end. Broken content gives one of
 // class FATAL.
 func (r *Reader) Parts(splits []*pb.Split) []processor.Part {
+	r = r.over(splits)
 	parts := make([]processor.Part, len(splits))
 	same := &commonSchema{columns: r.input.Columns, several: len(splits) > 1}
 	for i, s := range splits {
@@ -71,7 +72,9 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	if f.GetUnit() != pb.Unit_UNIT_RECORDS {
 		p.Check = func() error { return check(f, r.options) }
 		p.Path = func() (string, error) { return r.options.Path(f.GetPath()) }
-		if !r.options.uploaded() {
+		if r.options.isRemote(f) {
+			p.Download = func(ctx context.Context, path string) error { return copyFile(ctx, f, r.options, path, 0o600) }
+		} else if !r.options.uploaded() {
 			p.File = func() (*os.File, error) { return r.options.Roots.OpenForProgram(f.GetPath()) }
 		}
 	}
@@ -90,7 +93,7 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 		}
 		if p.Whole {
 			p.All = r.withHead(s)
-			p.Plain = p.Check != nil && !p.Compressed && !encoded(r.source) && !r.options.uploaded()
+			p.Plain = p.File != nil && !p.Compressed && !encoded(r.source)
 		}
 	}
 	return p
@@ -99,7 +102,7 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 // fromFooter returns a function that reads a list from a Parquet file; an empty one if it can't be opened.
 func fromFooter[T any](r *Reader, f *pb.Fragment, read func(parquet.ReaderAtSeeker) []T) func() []T {
 	return func() []T {
-		file, err := r.options.open(f.GetPath())
+		file, err := r.options.open(context.Background(), f)
 		if err != nil {
 			return nil
 		}
@@ -122,9 +125,13 @@ func splitBytes(s *pb.Split) int64 {
 	return min(n, f.GetSizeBytes())
 }
 
-// check returns a failure of class INPUT_GONE if a file has changed since planning.
+// check returns a failure of class INPUT_GONE if a file has changed since planning. An object needs no
+// check, because each read demands its version.
 func check(f *pb.Fragment, o Options) error {
-	file, err := openChecked(f, o)
+	if IsObject(f) {
+		return nil
+	}
+	file, err := openChecked(context.Background(), f, o)
 	if err != nil {
 		return err
 	}

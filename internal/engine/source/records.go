@@ -33,7 +33,7 @@ func (r *Reader) records(ctx context.Context, s *pb.Split, same *commonSchema) p
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := s.GetSource()
-		in, err := openChecked(f, r.options)
+		in, err := openChecked(ctx, f, r.options)
 		if err != nil {
 			yield(nil, err)
 			return
@@ -81,7 +81,7 @@ func (r *Reader) rows(ctx context.Context, in File, s *pb.Split, yield func(int6
 	case s.GetSource().GetUnit() == pb.Unit_UNIT_ROWS:
 		return arrowRows(in, s, yield)
 	}
-	rows, stream, err := openArrow(s.GetSource(), r.options)
+	rows, stream, err := openArrow(ctx, s.GetSource(), r.options)
 	if err != nil {
 		return err
 	}
@@ -212,8 +212,8 @@ func withoutGaps(d arrow.ArrayData) arrow.ArrayData {
 
 // openArrow opens a whole file as an Arrow stream. The file format is a stream, too, between its magic
 // bytes and its footer.
-func openArrow(f *pb.Fragment, o Options) (*ipc.Reader, io.Closer, error) {
-	in, err := openCompressed(f, o)
+func openArrow(ctx context.Context, f *pb.Fragment, o Options) (*ipc.Reader, io.Closer, error) {
+	in, err := openCompressed(ctx, f, o)
 	if err != nil {
 		return nil, nil, err
 	}

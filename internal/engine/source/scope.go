@@ -8,6 +8,7 @@ import (
 	"github.com/bmatcuk/doublestar/v4"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // Scope is the set of paths that a source's files, folders and patterns can name. It lists
@@ -15,12 +16,17 @@ import (
 type Scope struct {
 	paths    map[string]bool
 	patterns []string
+	keys     map[string][]keyPattern // by the URL of their bucket
 }
 
 // ScopeOf returns the scope of a source.
 func ScopeOf(src *pb.Source) (*Scope, error) {
-	s := &Scope{paths: map[string]bool{}}
+	s := &Scope{paths: map[string]bool{}, keys: map[string][]keyPattern{}}
 	for _, entry := range src.GetFiles() {
+		if location.IsURL(entry) {
+			s.addURL(location.Of(entry))
+			continue
+		}
 		place := Below(src, entry)
 		path, err := filepath.Abs(place)
 		if err != nil {
@@ -44,9 +50,25 @@ func ScopeOf(src *pb.Source) (*Scope, error) {
 	return s, nil
 }
 
+func (s *Scope) addURL(l location.Location) {
+	if s.paths[l.String()] = true; l.IsWeb() {
+		return
+	}
+	bucket := l.WithKey("")
+	if s.keys[bucket] = append(s.keys[bucket], folderPattern(l.Key)); hasMeta(l.Key) {
+		s.keys[bucket] = append(s.keys[bucket], keyPatterns(l.Key)...)
+	}
+}
+
 // Contains reports whether the source names a file, or a folder above it. As in List,
 // a folder does not include its hidden files.
 func (s *Scope) Contains(path string) bool {
+	if l := location.Of(path); l.Scheme != "" {
+		return s.paths[path] || slices.ContainsFunc(s.keys[l.WithKey("")], func(p keyPattern) bool {
+			matches, _ := p.match(l.Key)
+			return matches && !strings.HasSuffix(path, "/")
+		})
+	}
 	if !filepath.IsAbs(path) || path != filepath.Clean(path) {
 		return false
 	}

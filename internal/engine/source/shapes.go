@@ -44,12 +44,12 @@ const nullType = `"NULL"`
 // readShapes finds the columns and the rows of Parquet or Arrow files.
 func (s *sniffer) readShapes() error {
 	shapes := make([]*Shape, len(s.fragments))
-	err := s.options.each(s.ctx, len(shapes), func(i int) error {
+	err := s.options.ForEach(s.ctx, s.fragments, func(i int) error {
 		f := s.fragments[i]
 		if f.GetSizeBytes() == 0 {
 			return Problemf("%s: is empty, so it is not a valid %s file", f.GetPath(), formatName(s.Format))
 		}
-		in, err := openChecked(f, s.options)
+		in, err := openChecked(s.ctx, f, s.options)
 		if err != nil {
 			return err
 		}
@@ -59,7 +59,7 @@ func (s *sniffer) readShapes() error {
 			read = s.parquetShape
 		}
 		if err := protect(new(false), func() (err error) { shapes[i], err = read(in, i); return err }); err != nil {
-			return Problemf("%s: can't be read as %s: %w", f.GetPath(), formatName(s.Format), err)
+			return cmp.Or(verify(in, f), Problemf("%s: can't be read as %s: %w", f.GetPath(), formatName(s.Format), err))
 		}
 		return nil
 	})
@@ -249,7 +249,7 @@ func setRows(f *pb.Fragment, n int64) { f.Unit, f.Extent, f.Records = pb.Unit_UN
 func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
 	f := s.fragments[i]
 	if f.Whole = s.traits[i].stream || f.GetCompression() != pb.Compression_COMPRESSION_NONE; f.Whole {
-		r, in, err := openArrow(f, s.options)
+		r, in, err := openArrow(s.ctx, f, s.options)
 		if err != nil {
 			return nil, err
 		}

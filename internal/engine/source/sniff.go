@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // Sniffed describes the files of a source.
@@ -54,7 +55,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*pb.Fragment, o Opti
 	if s.Format = src.GetFormat(); src.GetRecordStart() != "" {
 		s.Format = pb.Format_FORMAT_LINES
 	}
-	if err := o.each(ctx, len(fragments), s.peek); err != nil {
+	if err := o.ForEach(ctx, fragments, s.peek); err != nil {
 		return nil, err
 	}
 	s.Packed = s.lakeProblem()
@@ -250,9 +251,9 @@ func (t *traits) look(head []byte) {
 // open opens a fragment's file. It measures a file from ListNames, and checks any other.
 func (s *sniffer) open(f *pb.Fragment) (File, error) {
 	if f.GetExtent() > 0 {
-		return openChecked(f, s.options)
+		return openChecked(s.ctx, f, s.options)
 	}
-	file, err := s.options.open(f.GetPath())
+	file, err := s.options.open(s.ctx, f)
 	if err != nil {
 		return nil, openError(f, err)
 	}
@@ -276,16 +277,16 @@ func (s *sniffer) start(f *pb.Fragment, buffer []byte, size int64, raw bool) ([]
 	stored := int(min(size, f.GetSizeBytes()))
 	head := slices.Grow(buffer[:0], stored)[:stored]
 	if n, err := file.ReadAt(head, 0); n < len(head) {
-		return nil, unreadable(f.GetPath(), err)
+		return nil, cmp.Or(verify(file, f), unreadable(f.GetPath(), err))
 	}
 	found := compressionOf(head)
-	if named, _ := api.CompressionOf(f.GetPath()); found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
+	if named, _ := api.CompressionOf(location.WithoutQuery(f.GetPath())); found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
 		found = cmp.Or(named, found) // reading will say what is wrong with the file
 	}
 	if f.Compression = cmp.Or(s.source.GetCompression(), found); f.Compression == pb.Compression_COMPRESSION_NONE && (raw || !encoded(s.source)) {
 		return head, nil
 	}
-	content, err := openCompressed(f, s.options)
+	content, err := openCompressed(s.ctx, f, s.options)
 	if err != nil {
 		return nil, err
 	}

@@ -8,17 +8,19 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // A File is an opened input.
@@ -29,7 +31,7 @@ type Options struct {
 	// Roots list and open the files; nil allows all.
 	Roots *roots.Roots
 	// Uploads are the files that the job's client has uploaded. If any of them are input, they
-	// replace Roots.
+	// replace the local files of Roots.
 	Uploads *uploads.Files
 	// Note takes a sentence for the job's user. It may be nil.
 	Note func(sentence string)
@@ -47,12 +49,14 @@ type Options struct {
 	// Shift is added to the offsets of records in plain text files. Replay uses it for a file that
 	// holds one record of another file.
 	Shift int64
+
+	ahead *fetchAhead // nil unless the objects of a batch are read in order
 }
 
 // Below returns the path of a source's entry. A relative entry starts from the source's folder, or
 // else from the working directory.
 func Below(src *pb.Source, entry string) string {
-	if src.GetFolder() == "" || filepath.IsAbs(entry) || entry == "" {
+	if src.GetFolder() == "" || location.IsAbs(entry) || entry == "" {
 		return entry
 	}
 	folder := src.GetFolder()
@@ -93,11 +97,18 @@ func (o Options) Path(path string) (string, error) {
 	return real, err
 }
 
-func (o Options) open(path string) (File, error) {
-	if o.uploaded() {
-		return o.Uploads.Open(path)
+// isRemote reports whether requests read a fragment. Replay uploads a record under its object's URL.
+func (o Options) isRemote(f *pb.Fragment) bool { return IsObject(f) && !o.Uploads.Has(f.GetPath()) }
+
+// open opens a fragment's file. The context must last until the file is closed.
+func (o Options) open(ctx context.Context, f *pb.Fragment) (File, error) {
+	switch {
+	case o.isRemote(f):
+		return openObject(ctx, f, o)
+	case o.uploaded():
+		return o.Uploads.Open(f.GetPath())
 	}
-	return o.Roots.OpenAt(path)
+	return o.Roots.OpenAt(f.GetPath())
 }
 
 // Problem is a fault of a source that its user can correct.
@@ -139,6 +150,15 @@ func MaxRecordBytes(src *pb.Source) int64 {
 		return api.DefaultFileBytes
 	}
 	return api.DefaultRecordBytes
+}
+
+// ForEach calls f with the index of each fragment, as each does. Objects get many threads, whatever the
+// number of cores.
+func (o Options) ForEach(ctx context.Context, fragments []*pb.Fragment, f func(i int) error) error {
+	if slices.ContainsFunc(fragments, IsObject) {
+		o.Threads = bucket.Requests
+	}
+	return o.each(ctx, len(fragments), f)
 }
 
 // each calls f for 0 to n-1 on several threads. It stops after an error, and returns that of the

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // OpenTable returns an input with one part for each file of a table, and a version that identifies
@@ -25,7 +26,7 @@ func OpenTable(ctx context.Context, t *pb.Table, o Options) (in processor.Input,
 	splits, hash := make([]*pb.Split, len(fragments)), fnv.New64a()
 	for i, f := range fragments {
 		splits[i] = &pb.Split{Source: f, To: f.GetExtent()}
-		fmt.Fprintln(hash, f.GetPath(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
+		fmt.Fprintln(hash, f.GetPath()+f.GetVersion(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
 	}
 	return NewReader(t.GetSource(), t.GetFiles(), o).Input(splits), fmt.Sprint(hash.Sum64()), nil
 }
@@ -57,7 +58,7 @@ func relist(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error)
 		planned[f.GetPath()] = f.GetCompression()
 	}
 	for _, f := range fragments {
-		named, _ := api.CompressionOf(f.GetPath())
+		named, _ := api.CompressionOf(location.WithoutQuery(f.GetPath()))
 		f.Compression = cmp.Or(t.GetSource().GetCompression(), planned[f.GetPath()], named, pb.Compression_COMPRESSION_NONE)
 		f.Whole = true
 	}

@@ -95,7 +95,7 @@ type textReader struct {
 
 func (r *Reader) openText(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
 	f := s.GetSource()
-	file, err := r.options.open(f.GetPath())
+	file, err := r.options.open(ctx, f)
 	if err != nil {
 		return nil, openError(f, err)
 	}

@@ -38,15 +38,18 @@ func (t *trail) holds(info os.FileInfo) bool {
 	return t != nil && (os.SameFile(t.info, info) || t.up.holds(info))
 }
 
-func hidden(name string) bool { return name[0] == '.' || name[0] == '_' }
+func hidden(name string) bool { return strings.HasPrefix(name, ".") || strings.HasPrefix(name, "_") }
 
 // isOurs reports whether a hidden name is one that Millrace writes beside its results.
 func isOurs(name string) bool {
 	return strings.HasPrefix(name, "_SUCCESS") || strings.HasPrefix(name[1:], "millrace-") || strings.HasPrefix(name, "_progress-")
 }
 
+// metaCharacters have a meaning in patterns.
+const metaCharacters = `*?[{\`
+
 // hasMeta reports whether a path can be read as a pattern.
-func hasMeta(path string) bool { return strings.ContainsAny(path, `*?[{\`) }
+func hasMeta(path string) bool { return strings.ContainsAny(path, metaCharacters) }
 
 // pattern adds the files that a pattern matches. As in a shell, a folder that matches stands for
 // all its files.

@@ -48,6 +48,14 @@ func (f *Files) Table(t *pb.Table) *Files {
 // HasPrograms reports whether any upload is for the job's programs.
 func (f *Files) HasPrograms() bool { return f != nil && f.programs }
 
+// Has reports whether a path is that of an uploaded input or table.
+func (f *Files) Has(path string) (there bool) {
+	if f != nil {
+		_, there = f.at[path]
+	}
+	return there
+}
+
 // Open opens an input by its path on the client.
 func (f *Files) Open(path string) (*File, error) {
 	i, there := f.at[path]

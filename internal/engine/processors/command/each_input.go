@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/placeholder"
 	"github.com/millrace/millrace/internal/sqlname"
 )
@@ -49,16 +50,23 @@ func (r *runs) runFile(ctx context.Context, part processor.Part) error {
 		bytes:  part.Bytes,
 		record: func() *processor.BadRecord { return format.NewBadRecord(part.Name, 0, []byte(part.Given), "") },
 		values: func() (placeholder.Values, error) {
-			path, err := r.pathOf(part)
+			path, err := r.pathOf(ctx, part)
 			return placeholder.Values{Whole: []string{path}, Paths: true}, err
 		},
 	})
 }
 
 // pathOf returns the path at which the program finds a file: the user's own spelling where that works.
-func (r *runs) pathOf(part processor.Part) (string, error) {
+func (r *runs) pathOf(ctx context.Context, part processor.Part) (string, error) {
 	if err := part.Check(); err != nil {
 		return "", err
+	}
+	if part.Download != nil {
+		path, err := r.placeCopy(part)
+		if err != nil {
+			return "", err
+		}
+		return path, part.Download(ctx, path)
 	}
 	if uploaded := r.in.Folder != ""; uploaded {
 		return r.copyUpload(part)
@@ -68,6 +76,23 @@ func (r *runs) pathOf(part processor.Part) (string, error) {
 		return part.Given, err
 	}
 	return part.Name, err
+}
+
+// maxNameBytes is the length of the longest name in a file system. An object's name may be longer.
+const maxNameBytes = 255
+
+// placeCopy returns the path for a copy of a file, in a new folder that the program sees.
+func (r *runs) placeCopy(part processor.Part) (string, error) {
+	temp, err := r.attempt.TempDir()
+	if err != nil {
+		return "", err
+	}
+	name := location.Base(part.Name)
+	if name == "." || name == ".." {
+		name = "_" + name
+	}
+	r.launch.visible, err = os.MkdirTemp(temp, "input-")
+	return filepath.Join(r.launch.visible, name[max(len(name)-maxNameBytes, 0):]), err
 }
 
 // copyUpload gives the program its own copy of an uploaded file, under the file's original name.
@@ -81,14 +106,11 @@ func (r *runs) copyUpload(part processor.Part) (string, error) {
 		return "", err
 	}
 	defer from.Close()
-	temp, err := r.attempt.TempDir()
+	path, err := r.placeCopy(part)
 	if err != nil {
 		return "", err
 	}
-	if r.launch.visible, err = os.MkdirTemp(temp, "input-"); err != nil {
-		return "", err
-	}
-	to, err := os.Create(filepath.Join(r.launch.visible, filepath.Base(part.Name)))
+	to, err := os.Create(path)
 	if err != nil {
 		return "", err
 	}

@@ -1,0 +1,90 @@
+package source
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/roots"
+)
+
+// aheadFiles is how many objects are fetched before their turn. It exceeds the requests that run at once,
+// so that one slow answer doesn't stop the others.
+const aheadFiles = 2 * bucket.Requests
+
+// fetchAhead requests the first blocks of a batch's next objects while one is read.
+type fetchAhead struct {
+	roots  *roots.Roots
+	places map[*pb.Fragment]int // in objects
+
+	lock    sync.Mutex
+	objects []upcoming
+}
+
+// upcoming is an object of a batch.
+type upcoming struct {
+	fragment *pb.Fragment
+	expected byteRange
+	first    *block // nil before its request, and after its turn
+}
+
+// over returns a reader that expects the splits to be read in order.
+func (r *Reader) over(splits []*pb.Split) *Reader {
+	inObject := func(s *pb.Split) bool { return r.options.isRemote(s.GetSource()) }
+	if r.options.ahead != nil || r.input.Format == pb.Format_FORMAT_PARQUET || !slices.ContainsFunc(splits, inObject) {
+		return r
+	}
+	a := &fetchAhead{roots: r.options.Roots, places: map[*pb.Fragment]int{}}
+	for _, s := range splits {
+		if expected := r.expectedBytes(s); inObject(s) && expected.size() > 0 {
+			a.places[s.GetSource()] = len(a.objects)
+			a.objects = append(a.objects, upcoming{fragment: s.GetSource(), expected: expected})
+		}
+	}
+	own := *r
+	own.options.ahead = a
+	return &own
+}
+
+// expectedBytes returns the bytes that a split reads in order; none if they are unknown.
+func (r *Reader) expectedBytes(s *pb.Split) byteRange {
+	f := s.GetSource()
+	switch size := f.GetSizeBytes(); {
+	case r.input.Format == pb.Format_FORMAT_ARROW && f.GetUnit() == pb.Unit_UNIT_ROWS && size > mostBlock:
+	case f.GetUnit() <= pb.Unit_UNIT_BYTES && !r.numbered(f): // the margins hold the records at both cuts
+		return byteRange{max(s.GetFrom()-leastBlock, 0), min(s.GetTo()+leastBlock, size)}
+	case s.GetTo() >= f.GetExtent():
+		return byteRange{0, size}
+	}
+	return byteRange{}
+}
+
+// reach returns the expected bytes of an object that is being opened, and their first block, which may be
+// nil. It starts the requests for the next objects. A nil fetchAhead expects nothing.
+func (a *fetchAhead) reach(ctx context.Context, f *pb.Fragment) (byteRange, *block) {
+	if a == nil {
+		return byteRange{}, nil
+	}
+	at, known := a.places[f]
+	if !known {
+		return byteRange{}, nil
+	}
+	a.lock.Lock()
+	defer a.lock.Unlock()
+	if at > 0 {
+		a.objects[at-1].first = nil
+	}
+	room := int64(aheadBytes)
+	for i := at; i < min(at+aheadFiles, len(a.objects)) && room > 0 && !isCrowded(); i++ {
+		next := &a.objects[i]
+		if room -= next.expected.firstBlock().size(); next.first != nil {
+			continue
+		}
+		if r, err := remoteOf(next.fragment, a.roots); err == nil { // opening the object reports the error
+			next.first = r.fetch(ctx, next.expected.firstBlock())
+		}
+	}
+	return a.objects[at].expected, a.objects[at].first
+}

@@ -1,0 +1,89 @@
+package source
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/bmatcuk/doublestar/v4"
+)
+
+// keyPattern matches the keys of a bucket as walker matches the files of a disk.
+type keyPattern struct {
+	// folder is the literal folders at the pattern's start. It is empty or ends with a slash.
+	folder string
+	// parts match the names below folder. Without parts, all files match.
+	parts []string
+}
+
+// folderPattern returns the pattern of all files below a key.
+func folderPattern(key string) keyPattern {
+	if key = strings.TrimRight(key, "/"); key != "" {
+		key += "/"
+	}
+	return keyPattern{folder: key}
+}
+
+// keyPatterns parses a pattern, with one result for each alternative that has a slash.
+func keyPatterns(pattern string) (all []keyPattern) {
+	for _, alternative := range braces(pattern) {
+		p := keyPattern{parts: strings.Split(strings.TrimRight(alternative, "/"), "/")}
+		for len(p.parts) > 1 && !hasMeta(p.parts[0]) {
+			p.folder, p.parts = p.folder+p.parts[0]+"/", p.parts[1:]
+		}
+		p.parts = slices.CompactFunc(p.parts, func(a, b string) bool { return a == "**" && b == "**" })
+		all = append(all, p)
+	}
+	return all
+}
+
+// prefix returns the text with which all matching keys begin.
+func (p keyPattern) prefix() string {
+	if len(p.parts) == 0 {
+		return p.folder
+	}
+	return p.folder + p.parts[0][:strings.IndexAny(p.parts[0]+"*", metaCharacters)]
+}
+
+// match reports whether a key matches. A key that ends with a slash matches if keys below it may. Skipped is
+// the key of a file or folder that fails only because it is hidden.
+func (p keyPattern) match(key string) (matches bool, skipped string) {
+	rest, inside := strings.CutPrefix(key, p.folder)
+	if !inside {
+		return false, ""
+	}
+	states := []int{0} // each is a number of parts that have matched
+	for rest != "" {
+		name, below, isFolder := strings.Cut(rest, "/")
+		next, isHidden := p.step(states, name, isFolder)
+		switch {
+		case len(next) == 0 && isHidden && !isOurs(name):
+			return false, key[:len(key)-len(rest)+len(name)]
+		case len(next) == 0 || !isFolder:
+			return len(next) > 0, ""
+		}
+		states, rest = next, below
+	}
+	return true, ""
+}
+
+// step returns the states after one more name, and whether a part has refused the name for being hidden.
+func (p keyPattern) step(states []int, name string, isFolder bool) (next []int, isHidden bool) {
+	for i := 0; i < len(states); i++ {
+		part, after := "**", len(p.parts)
+		if at := states[i]; at < len(p.parts) {
+			part, after = p.parts[at], at+1
+		}
+		if part == "**" && after < len(p.parts) { // it matches no folder, or this one and any below
+			states, after = append(states, after), states[i]
+		}
+		switch {
+		case !isFolder && after < len(p.parts):
+		case part != "**" && !doublestar.MatchUnvalidated(part, name):
+		case hidden(name) && part[0] != name[0]:
+			isHidden = true
+		case !slices.Contains(next, after):
+			next = append(next, after)
+		}
+	}
+	return next, isHidden
+}

@@ -1,0 +1,212 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/bmatcuk/doublestar/v4"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
+)
+
+const (
+	// pageKeys is how many keys a server lists in one answer.
+	pageKeys = 1000
+	// fewFolders is the most folders that a page may span for its prefix to be listed folder by folder.
+	// Smaller folders would take far more requests than pages do.
+	fewFolders = 8
+)
+
+// listing finds the objects of one entry of a source.
+type listing struct {
+	entry  location.Location
+	bucket bucket.Bucket
+	count  *atomic.Int64 // of the objects of all entries
+	isFile bool          // the entry is an object itself
+
+	lock    sync.Mutex
+	files   []*pb.Fragment
+	skipped map[string]bool // as in walker
+	logs    map[string]bool // the URLs of folders that may be the log of a lakeFormat
+}
+
+// listURLs lists the entries of a source that are URLs. The results for other entries are nil.
+func listURLs(ctx context.Context, src *pb.Source, o Options) ([]*listing, error) {
+	entries := src.GetFiles()
+	listings := make([]*listing, len(entries))
+	if !slices.ContainsFunc(entries, location.IsURL) {
+		return listings, nil
+	}
+	var count atomic.Int64
+	err := Options{Threads: bucket.Requests}.each(ctx, len(entries), func(i int) (err error) {
+		if !location.IsURL(entries[i]) {
+			return nil
+		}
+		l := &listing{entry: location.Of(entries[i]), count: &count, skipped: map[string]bool{}, logs: map[string]bool{}}
+		if l.bucket, _, err = o.Roots.Bucket(entries[i]); err == nil {
+			listings[i], err = l, l.find(ctx)
+		} else if !isOutside(err) {
+			err = Problemf("%w", err)
+		}
+		if isOutside(err) {
+			return outside(entries[i], err)
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return listings, remoteLakeProblem(ctx, src, listings)
+}
+
+// find takes the entry for an object, or else for a folder, or else for a pattern.
+func (l *listing) find(ctx context.Context) error {
+	key := l.entry.Key
+	var denied error // S3 also denies a missing object, to a caller who may not list the whole bucket
+	if l.entry.IsWeb() || key != "" && !strings.HasSuffix(key, "/") {
+		switch o, err := l.bucket.Stat(ctx, key); {
+		case err == nil:
+			l.isFile, o.Key = true, key
+			return l.add(o)
+		case l.entry.IsWeb() && strings.Contains(location.WithoutQuery(l.entry.String()), "*"):
+			return fmt.Errorf("%w (a web server can't be listed, so name each file)", err)
+		case l.entry.IsWeb(), errors.Is(err, bucket.ErrUnavailable):
+			return err
+		case !errors.Is(err, fs.ErrNotExist) && !isOutside(err):
+			denied = err
+		}
+	}
+	none, err := "no such object, and no folder with files (hidden ones don't count)", l.list(ctx, folderPattern(key))
+	if len(l.files) == 0 && hasMeta(key) && !errors.Is(err, bucket.ErrUnavailable) {
+		none, denied, err = "no object matches", nil, l.listPattern(ctx, key)
+	}
+	if len(l.files) == 0 {
+		return cmp.Or[error](err, denied, &Problem{fmt.Errorf("%s: %s", l.entry, none), NoMatch})
+	}
+	slices.SortFunc(l.files, func(a, b *pb.Fragment) int { return byFolder(a.Path, b.Path) })
+	l.files = slices.CompactFunc(l.files, func(a, b *pb.Fragment) bool { return a.Path == b.Path })
+	return err
+}
+
+func (l *listing) listPattern(ctx context.Context, pattern string) error {
+	if !doublestar.ValidatePattern(pattern) {
+		return Problemf("%s: no such object, and not a pattern: check its brackets and braces", l.entry)
+	}
+	for _, p := range keyPatterns(pattern) {
+		if err := l.list(ctx, p); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// keyRange is the keys that have a prefix, and sort after a key.
+type keyRange struct{ prefix, after string }
+
+// list adds the objects that a pattern matches. Each round lists the folders that the last one has left.
+func (l *listing) list(ctx context.Context, p keyPattern) (err error) {
+	for ranges := []keyRange{{prefix: p.prefix()}}; len(ranges) > 0 && err == nil; {
+		left := make([][]keyRange, len(ranges))
+		err = Options{Threads: bucket.Requests}.each(ctx, len(ranges), func(i int) error {
+			last, err := l.listFlat(ctx, p, ranges[i])
+			if err == nil && last != "" {
+				left[i], err = l.listLevel(ctx, p, keyRange{ranges[i].prefix, last})
+			}
+			return err
+		})
+		ranges = slices.Concat(left...)
+	}
+	return err
+}
+
+// listFlat adds the objects of a range. It stops after a full page that lies mostly in a few folders, or in
+// folders that can't match, and returns that page's last key.
+func (l *listing) listFlat(ctx context.Context, p keyPattern, r keyRange) (last string, err error) {
+	var keys, inFolders, folders int // of the page; the folders are those that may match
+	previous := ""
+	for o, err := range l.bucket.List(ctx, r.prefix, r.after, false) {
+		if err == nil && l.matches(p, o.Key) {
+			err = l.add(o)
+		}
+		if err != nil {
+			return "", err
+		}
+		if name, _, ok := strings.Cut(strings.TrimPrefix(o.Key, r.prefix), "/"); ok {
+			if inFolders++; name != previous && l.matches(p, r.prefix+name+"/") {
+				folders++
+			}
+			previous = name
+		}
+		if keys++; keys < pageKeys {
+			continue
+		}
+		if inFolders > pageKeys/2 && folders <= fewFolders {
+			return o.Key, nil
+		}
+		keys, inFolders, folders = 0, 0, 0
+	}
+	return "", nil
+}
+
+// listLevel adds the objects of a range that are in none of its folders, and returns the folders that may
+// have more. It lists from the start, because servers differ on a folder that holds r.after.
+func (l *listing) listLevel(ctx context.Context, p keyPattern, r keyRange) (folders []keyRange, err error) {
+	for o, err := range l.bucket.List(ctx, r.prefix, "", true) {
+		switch {
+		case err != nil, !l.matches(p, o.Key):
+		case o.Folder && strings.HasPrefix(r.after, o.Key):
+			folders = append(folders, keyRange{o.Key, r.after})
+		case o.Key <= r.after:
+		case o.Folder:
+			folders = append(folders, keyRange{prefix: o.Key})
+		default:
+			err = l.add(o)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return folders, nil
+}
+
+// matches is keyPattern.match, and notes hidden names and the logs of tables.
+func (l *listing) matches(p keyPattern, key string) bool {
+	ok, skipped := p.match(key)
+	l.lock.Lock()
+	defer l.lock.Unlock()
+	if skipped != "" && len(l.skipped) < api.MaxFragments {
+		l.skipped[l.entry.WithKey(skipped)] = true
+	}
+	for _, lake := range lakeFormats {
+		if at := strings.LastIndex(key, lake.log+"/"); at >= 0 && len(l.logs) < api.MaxFragments {
+			l.logs[l.entry.WithKey(key[:at]+lake.log)] = true
+		}
+	}
+	return ok
+}
+
+func (l *listing) add(o bucket.Object) error {
+	if l.count.Add(1) > api.MaxFragments {
+		return Problemf("%s: the source holds more than %d files: give them in several jobs", l.entry, api.MaxFragments)
+	}
+	path := l.entry.WithKey(o.Key)
+	f := &pb.Fragment{Path: path, Name: location.WithoutQuery(path), Version: o.Version}
+	modified := time.Unix(max(o.Modified.Unix(), 0), 0) // only listings have fractions, and a web server may give no time
+	measure(f, &roots.Info{Bytes: o.Size, Modified: modified})
+	l.lock.Lock()
+	defer l.lock.Unlock()
+	l.files = append(l.files, f)
+	return nil
+}

@@ -1,0 +1,230 @@
+package source
+
+import (
+	"context"
+	"io"
+	"io/fs"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
+)
+
+const (
+	// leastBlock and mostBlock bound the bytes of one request.
+	leastBlock, mostBlock = headSize, 8 << 20
+	// aheadBytes is how far a reader's requests are ahead of it.
+	aheadBytes = 32 << 20
+	// behindBytes is how much a reader keeps of what it has passed. The proof of a cut reads 16 MiB of a
+	// CSV file without quotes, and the batch then reads them again.
+	behindBytes = 17 << 20
+	// When the open objects of a process hold more than crowdedBytes, each gets one block of crowdedBlock
+	// bytes at a time.
+	crowdedBytes, crowdedBlock = 512 << 20, 1 << 20
+)
+
+// heldBytes is the size of the blocks of all open objects.
+var heldBytes atomic.Int64
+
+func isCrowded() bool { return heldBytes.Load() > crowdedBytes }
+
+// IsObject reports whether a fragment is in a bucket or on a web server.
+func IsObject(f *pb.Fragment) bool { return location.IsURL(f.GetPath()) }
+
+// byteRange is the bytes [from, to) of an object.
+type byteRange struct{ from, to int64 }
+
+func (r byteRange) has(at int64) bool { return r.from <= at && at < r.to }
+
+func (r byteRange) size() int64 { return r.to - r.from }
+
+// firstBlock returns the first of the equal blocks into which the range divides.
+func (r byteRange) firstBlock() byteRange {
+	blocks := max((r.size()+mostBlock-1)/mostBlock, 1)
+	return byteRange{r.from, r.from + (r.size()+blocks-1)/blocks}
+}
+
+// block is one request. Its other fields are valid once done is closed.
+type block struct {
+	byteRange
+	done chan struct{}
+
+	bytes     []byte
+	err       error
+	cancelled bool
+}
+
+// remote is one version of an object.
+type remote struct {
+	bucket bucket.Bucket
+	object bucket.Object
+}
+
+func remoteOf(f *pb.Fragment, in *roots.Roots) (remote, error) {
+	b, key, err := in.Bucket(f.GetPath())
+	return remote{b, bucket.Object{Key: key, Size: f.GetSizeBytes(), Version: f.GetVersion()}}, err
+}
+
+// fetch starts a request.
+func (r remote) fetch(ctx context.Context, wanted byteRange) *block {
+	b := &block{byteRange: wanted, done: make(chan struct{})}
+	go func() {
+		defer close(b.done)
+		b.bytes, b.err = r.read(ctx, wanted)
+		b.cancelled = b.err != nil && ctx.Err() != nil
+	}()
+	return b
+}
+
+func (r remote) read(ctx context.Context, wanted byteRange) ([]byte, error) {
+	body, err := r.bucket.Read(ctx, r.object, wanted.from, wanted.size())
+	if err != nil {
+		return nil, err
+	}
+	defer body.Close()
+	bytes := make([]byte, wanted.size())
+	if _, err = io.ReadFull(body, bytes); err == io.EOF || err == io.ErrUnexpectedEOF {
+		err = &bucket.Error{Location: r.object.Key, Kind: bucket.ErrChanged, Text: "is shorter than its listing says"}
+	}
+	return bytes, err
+}
+
+// objectFile is an opened object. It keeps the blocks around its latest read.
+type objectFile struct {
+	remote
+	fragment *pb.Fragment
+	ctx      context.Context
+	cancel   context.CancelFunc
+	// expected is the range that the reader will read in order. Elsewhere, blocks grow while reads follow
+	// each other.
+	expected byteRange
+
+	lock   sync.Mutex
+	blocks []*block // they don't overlap
+	err    error    // of the first failed read
+}
+
+// openObject opens an object without a request. The context must last until the file is closed.
+func openObject(ctx context.Context, f *pb.Fragment, o Options) (File, error) {
+	r, err := remoteOf(f, o.Roots)
+	if err != nil {
+		return nil, err
+	}
+	file := &objectFile{remote: r, fragment: f}
+	file.ctx, file.cancel = context.WithCancel(ctx)
+	var first *block
+	if file.expected, first = o.ahead.reach(ctx, f); first != nil {
+		file.hold(first)
+	}
+	return file, nil
+}
+
+// ReadAt reads bytes of the planned version. After a failure, all reads fail.
+func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
+	if offset < 0 {
+		return 0, fs.ErrInvalid
+	}
+	f.lock.Lock()
+	defer f.lock.Unlock()
+	for n < len(p) && f.err == nil {
+		at := offset + int64(n)
+		if at >= f.object.Size {
+			return n, io.EOF
+		}
+		b := f.blockAt(at, int64(len(p)-n))
+		f.slide(at, b)
+		select {
+		case <-b.done:
+		case <-f.ctx.Done():
+		}
+		switch {
+		case f.ctx.Err() != nil:
+			f.err = f.ctx.Err()
+		case b.cancelled: // an earlier reader of the batch has started it
+			f.drop(func(held *block) bool { return held == b })
+		case b.err != nil:
+			f.err = readFailed(f.ctx, f.fragment, b.err)
+		default:
+			n += copy(p[n:], b.bytes[at-b.from:])
+		}
+	}
+	return n, f.err
+}
+
+// blockAt returns the block that has a byte, and requests it if necessary. The reader needs size bytes now.
+func (f *objectFile) blockAt(at, size int64) *block {
+	end := f.object.Size
+	for _, b := range f.blocks {
+		switch {
+		case b.has(at):
+			return b
+		case b.from > at:
+			end = min(end, b.from)
+		case b.to == at && at != f.expected.to:
+			size = max(size, 4*b.size())
+		}
+	}
+	if size = max(size, leastBlock); isCrowded() {
+		size = min(size, crowdedBlock)
+	} else if f.expected.has(at) {
+		size = byteRange{at, f.expected.to}.firstBlock().size()
+	}
+	return f.hold(f.fetch(f.ctx, byteRange{at, at + min(size, mostBlock, end-at)}))
+}
+
+// slide drops the blocks that are far from a read, and requests those after it. The read is in current.
+func (f *objectFile) slide(at int64, current *block) {
+	near := byteRange{at - behindBytes, at + behindBytes + aheadBytes}
+	if isCrowded() || f.fragment.GetWhole() {
+		near.from = at
+	}
+	isHead := at < f.expected.from && current.from == 0 // the reader goes on to the expected range
+	f.drop(func(b *block) bool { return b.to <= near.from || b.from >= near.to && !isHead })
+	end := at
+	if f.expected.has(at) {
+		end = f.expected.to
+	} else if f.expected.size() == 0 && current.size() == mostBlock {
+		end = f.object.Size
+	}
+	for next := current.to; next < min(end, at+aheadBytes) && !isCrowded(); {
+		next = f.blockAt(next, mostBlock).to
+	}
+}
+
+func (f *objectFile) hold(b *block) *block {
+	f.blocks = append(f.blocks, b)
+	heldBytes.Add(b.size())
+	return b
+}
+
+func (f *objectFile) drop(unneeded func(*block) bool) {
+	for i, b := range slices.Backward(f.blocks) {
+		if unneeded(b) {
+			f.blocks = slices.Delete(f.blocks, i, i+1)
+			heldBytes.Add(-b.size())
+		}
+	}
+}
+
+// Stat describes the planned version, or returns the error of a failed read. Readers call verify before they
+// blame the content, and so get that error.
+func (f *objectFile) Stat() (fs.FileInfo, error) {
+	f.lock.Lock()
+	defer f.lock.Unlock()
+	return &roots.Info{Path: f.fragment.GetPath(), Bytes: f.object.Size, Modified: time.Unix(0, f.fragment.GetModifiedUnixNanos())}, f.err
+}
+
+// Close ends the file's requests.
+func (f *objectFile) Close() error {
+	f.cancel()
+	f.lock.Lock()
+	defer f.lock.Unlock()
+	f.drop(func(*block) bool { return true })
+	f.err = fs.ErrClosed
+	return nil
+}

@@ -10,9 +10,12 @@
 //	processors   the steps: sql, command, python, function; chain joins them
 //	duckdb       the SQL engine (cgo)
 //	exchange     writes and reads the outputs between stages
-//	sink         writes and commits a result's files
+//	sink         writes and commits a result's files; streaming has the sinks of streams, and
+//	             postgres writes tables
 //	stream       runs a job over an endless input
 //	roots        confines file access to the data roots
+//	network      confines connections to the allowed addresses
+//	kafka        connects to brokers, for sources and sinks
 //	temp         temporary folders
 //	uploads      the files that a client sent with its job
 //
@@ -67,5 +70,5 @@
 //   - What does a stream replay? catchUp in stream/checkpoint.go.
 //   - When does a stream take a changed table? switchTables in stream/tables.go.
 //   - How is a mark written? markEncoder in stream/mark.go.
-//   - Which addresses may a stream reach? Rules in stream/network/network.go.
+//   - Which addresses may a job reach? Rules in network/network.go.
 package engine

@@ -12,15 +12,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/sink/postgres"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
-	"github.com/millrace/millrace/internal/engine/stream/sinks"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
 // Console is the standard input and output of the process that runs a job.
 type Console struct {
 	Input   *sources.Pipe
-	Results *sinks.Writer
+	Results *streaming.Writer
 	// Stop is closed to end a stream at its current position; may be nil.
 	Stop <-chan struct{}
 	// Resumable means that a later run continues where this one ends.
@@ -46,7 +47,7 @@ func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
 			return (&withTables{agent: a, job: job, planned: step}).pack(ctx, attempt, t, to)
 		},
 		Source: func() (sources.Source, error) { return a.input(job.GetSpec()) },
-		Sink:   func() (sinks.Sink, error) { return a.results(job) },
+		Sink:   func() (streaming.Sink, error) { return a.results(job) },
 	})
 }
 
@@ -78,21 +79,21 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 }
 
 // results returns a stream's sink.
-func (a *Agent) results(job *pb.JobContext) (sinks.Sink, error) {
+func (a *Agent) results(job *pb.JobContext) (streaming.Sink, error) {
 	c, writer := a.config.Console, cmp.Or(job.GetWriter(), job.GetJobId())
 	switch to := job.GetSpec().GetSink(); {
 	case to.GetKafka() != nil:
-		return &sinks.Kafka{Network: a.config.Network, To: to.GetKafka(), Job: writer}, nil
+		return &streaming.Kafka{Network: a.config.Network, To: to.GetKafka(), Job: writer}, nil
 	case to.GetPostgres() != nil:
-		return &sinks.Postgres{Network: a.config.Network, To: to.GetPostgres(), Job: writer}, nil
+		return postgres.NewStream(a.config.Network, to.GetPostgres(), writer), nil
 	case to.GetWebhook() != nil:
-		w := &sinks.Webhook{Network: a.config.Network, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: writer, Log: a.log}
+		w := &streaming.Webhook{Network: a.config.Network, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: writer, Log: a.log}
 		if c != nil && job.GetSpec().GetFollow().GetUntil() != "" {
 			w.Print = c.Results.To
 		}
 		return w, nil
 	case to.GetFiles() != nil:
-		return &sinks.Files{Roots: a.config.Roots, To: to.GetFiles(), Format: job.GetPlan().GetResultFormat(), Job: writer}, nil
+		return &streaming.Files{Roots: a.config.Roots, To: to.GetFiles(), Format: job.GetPlan().GetResultFormat(), Job: writer}, nil
 	}
 	if c == nil || c.Results == nil {
 		return nil, processor.Fatal("%v", api.RequireSink(job.GetSpec()))

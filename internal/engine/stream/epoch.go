@@ -19,16 +19,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
-	"github.com/millrace/millrace/internal/engine/stream/sinks"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
 // epoch is the records that are processed together.
 type epoch struct {
 	*lease
-	made sinks.Results           // rows or partials; the results, if the stream has no state
+	made streaming.Results       // rows or partials; the results, if the stream has no state
 	high map[string]clock.Micros // the highest time in each fragment
 
 	records, bytes, late int64
@@ -157,7 +157,7 @@ func (e *epoch) run(pieces []sources.Piece) (err error) {
 	}
 	rows := e.made
 	defer rows.Release()
-	e.made = sinks.Results{}
+	e.made = streaming.Results{}
 	return e.through(e.partial, records(rows.Records), &e.made)
 }
 
@@ -174,7 +174,7 @@ func (e *epoch) timed(pieces []sources.Piece) error {
 		attempt.Read, attempt.Skip = func(int64, int64) {}, func(*processor.BadRecord) error { return nil }
 	}
 	for _, pieces := range fragments {
-		var made sinks.Results
+		var made streaming.Results
 		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), &made); err != nil {
 			made.Release()
 			return err
@@ -197,7 +197,7 @@ func (e *epoch) timedTogether(fragments [][]sources.Piece) (divided bool, err er
 		}
 		total += counts[i]
 	}
-	var made sinks.Results
+	var made streaming.Results
 	defer made.Release()
 	if err := chain.Run(e.ctx, e.a, e.rows, e.input(slices.Concat(fragments...)), &made); err != nil || made.Count() != total {
 		return false, err

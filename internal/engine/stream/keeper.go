@@ -15,10 +15,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
-	"github.com/millrace/millrace/internal/engine/stream/sinks"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
@@ -39,19 +39,19 @@ type keeper struct {
 	rows, partial, merge []chain.Link
 	kept                 *kept // nil if the stream has no state
 	tables               *tables
-	sink                 sinks.Sink
-	webhook              *sinks.Webhook // the sink, if it is one
+	sink                 streaming.Sink
+	webhook              *streaming.Webhook // the sink, if it is one
 	clock                *clock.Clock
 	pace                 pace.Pace
 	delay                time.Duration // the minimum age of records
 	worked               bool          // a record has passed the steps
 	broken               int           // how many records have failed
 
-	statusAt time.Time     // when it last set its status
-	came     int64         // records since then
-	rate     float64       // records a second
-	age      time.Duration // of the oldest record of the last epoch
-	waiting  sinks.Results // for the next checkpoint, if the sink gathers results
+	statusAt time.Time         // when it last set its status
+	came     int64             // records since then
+	rate     float64           // records a second
+	age      time.Duration     // of the oldest record of the last epoch
+	waiting  streaming.Results // for the next checkpoint, if the sink gathers results
 
 	marks   markEncoder
 	moved   sources.Positions // of the fragments that were read since the last end
@@ -139,7 +139,7 @@ type lease struct {
 	ctx     context.Context
 	a       *processor.Attempt
 	until   time.Time
-	results sinks.Results // not yet committed
+	results streaming.Results // not yet committed
 }
 
 // newLease returns a lease that ends soon after it has set a record aside, unless that would make
@@ -152,7 +152,7 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 		}
 		return a.Skip(bad)
 	}
-	if r, is := k.sink.(sinks.Rejecter); is {
+	if r, is := k.sink.(streaming.Rejecter); is {
 		r.OnReject(l.a.Skip)
 	}
 	return l
@@ -175,7 +175,7 @@ func (l *lease) run(out io.Writer) (ended bool, err error) {
 
 // gathers reports whether results wait for the next checkpoint, because each commit makes a file.
 func (k *keeper) gathers() bool {
-	_, is := k.sink.(*sinks.Files)
+	_, is := k.sink.(*streaming.Files)
 	return is
 }
 
@@ -276,7 +276,7 @@ func (l *lease) nextEpoch(began time.Time) error {
 	l.Epoch++
 	l.tick()
 	if l.kept == nil {
-		l.results, e.made = e.made, sinks.Results{}
+		l.results, e.made = e.made, streaming.Results{}
 	} else if err := l.keep(e.made.Records); err != nil {
 		return err
 	}
@@ -374,7 +374,7 @@ func (l *lease) commit() (err error) {
 	return err
 }
 
-func (k *keeper) write(ctx context.Context, results *sinks.Results) error {
+func (k *keeper) write(ctx context.Context, results *streaming.Results) error {
 	mark, err := k.marked()
 	if err != nil {
 		return err

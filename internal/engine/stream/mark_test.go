@@ -15,7 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
@@ -37,7 +37,7 @@ func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		head, base := sinks.SplitMark(data)
+		head, base := streaming.SplitMark(data)
 		if len(head) > 1000 || moved <= 2 && !bytes.Equal(base, before) {
 			t.Errorf("epoch %d: the head has %d bytes, or the base has changed", k.Epoch, len(head))
 		}
@@ -55,8 +55,8 @@ func TestAChangedByteNeverChangesAMark(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	open := func() *sinks.Files {
-		return &sinks.Files{Roots: all, To: &pb.FileSink{Folder: folder}, Format: pb.Format_FORMAT_CSV, Job: "j"}
+	open := func() *streaming.Files {
+		return &streaming.Files{Roots: all, To: &pb.FileSink{Folder: folder}, Format: pb.Format_FORMAT_CSV, Job: "j"}
 	}
 	last := func() (*mark, error) {
 		data, err := open().Last(t.Context())
@@ -72,7 +72,7 @@ func TestAChangedByteNeverChangesAMark(t *testing.T) {
 		}
 		k.sink = sink
 		_, err := sink.Begin(t.Context())
-		if err = cmp.Or(err, k.write(t.Context(), &sinks.Results{Text: []byte("a\n")})); err != nil {
+		if err = cmp.Or(err, k.write(t.Context(), &streaming.Results{Text: []byte("a\n")})); err != nil {
 			t.Fatal(err)
 		}
 		path := filepath.Join(folder, "_progress-j", "notes", fmt.Sprintf("%08d", i+1))

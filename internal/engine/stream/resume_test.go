@@ -16,8 +16,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
-	"github.com/millrace/millrace/internal/engine/stream/sinks"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
@@ -49,7 +49,7 @@ func (r *runs) next(query string, from sources.Source) string {
 	step := following(r.t, job, query, r.follow, from, stream.Deps{
 		Resumable: r.resumable,
 		Source:    func() (sources.Source, error) { return from, nil },
-		Sink:      func() (sinks.Sink, error) { return &writer{table: &r.to}, nil },
+		Sink:      func() (streaming.Sink, error) { return &writer{table: &r.to}, nil },
 	})()
 	ended := false
 	for lease := int64(0); !ended; lease++ {

@@ -18,9 +18,9 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
-	"github.com/millrace/millrace/internal/engine/stream/kafka"
-	"github.com/millrace/millrace/internal/engine/stream/sinks"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
@@ -110,7 +110,7 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	step := following(t, &pb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
 		Every:  40 * time.Second,
 		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (sinks.Sink, error) { return &writer{table: to}, nil },
+		Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
 	})()
 	defer step.Close()
 	if err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{}); err != nil {

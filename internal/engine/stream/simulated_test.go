@@ -23,10 +23,10 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
-	"github.com/millrace/millrace/internal/engine/stream/kafka"
-	"github.com/millrace/millrace/internal/engine/stream/sinks"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
@@ -86,7 +86,7 @@ func (s *simulation) run() {
 	again := following(s, &pb.JobContext{JobId: "job"}, s.query, follow, from, stream.Deps{
 		Every:  2 * time.Second,
 		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (sinks.Sink, error) { return &sinks.Kafka{To: at("copy"), Job: "job"}, nil },
+		Sink:   func() (streaming.Sink, error) { return &streaming.Kafka{To: at("copy"), Job: "job"}, nil },
 	})
 	s.breakConnections()
 	ctx, stop := context.WithCancel(s.Context())

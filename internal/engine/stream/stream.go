@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
@@ -56,7 +56,7 @@ type Deps struct {
 	// Source opens the input.
 	Source func() (sources.Source, error)
 	// Sink opens the destination of the results.
-	Sink func() (sinks.Sink, error)
+	Sink func() (streaming.Sink, error)
 	// Every is the length of a lease; 0 means checkpointEvery.
 	Every time.Duration
 	// Stop is closed to end the job early; it may be nil.
@@ -207,7 +207,7 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if k.sink, err = s.deps.Sink(); err != nil {
 		return nil, err
 	}
-	if k.webhook, _ = k.sink.(*sinks.Webhook); k.webhook != nil && len(k.Sink) > 0 {
+	if k.webhook, _ = k.sink.(*streaming.Webhook); k.webhook != nil && len(k.Sink) > 0 {
 		if err = k.webhook.Recall(k.Sink); err != nil {
 			return nil, err
 		}

@@ -1,4 +1,4 @@
-package sinks
+package streaming
 
 import (
 	"bytes"
@@ -15,9 +15,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/stream/kafka"
-	"github.com/millrace/millrace/internal/engine/stream/network"
 )
 
 const (
@@ -42,7 +42,7 @@ type Kafka struct {
 	turn    int
 	limit   int    // bytes in a batch for the topic
 	base    []byte // of the last committed mark
-	rejects
+	Rejects
 }
 
 // Begin aborts the transactions of the job's earlier writers, and only then reads the last mark, since
@@ -103,7 +103,7 @@ func (k *Kafka) rejectLarge(messages []*kgo.Record) ([]*kgo.Record, error) {
 		size, most := len(m.Key)+len(m.Value), k.limit-batchOverhead
 		if size <= most {
 			fitting = append(fitting, m)
-		} else if err := k.reject(m.Value, fmt.Sprintf("the message has %d bytes, and the topic %s accepts %d (max.message.bytes)", size, m.Topic, most)); err != nil {
+		} else if err := k.Reject(m.Value, fmt.Sprintf("the message has %d bytes, and the topic %s accepts %d (max.message.bytes)", size, m.Topic, most)); err != nil {
 			return nil, err
 		}
 	}

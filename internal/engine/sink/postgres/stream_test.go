@@ -1,4 +1,4 @@
-package sinks
+package postgres
 
 import (
 	"errors"
@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -28,11 +29,11 @@ func TestPostgres(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer server.Close()
-	for name, test := range map[string]func(*testing.T, *Postgres){
+	for name, test := range map[string]func(*testing.T, *Stream){
 		"nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
 	} {
 		t.Run(name, func(t *testing.T) {
-			to := &Postgres{To: &pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, Job: name}
+			to := NewStream(nil, &pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)
 			defer to.Close()
 			for err = errStarting; err != nil && strings.Contains(err.Error(), errStarting.Error()); { // it listens before it is ready
 				_, err = to.Begin(t.Context())
@@ -44,7 +45,7 @@ func TestPostgres(t *testing.T) {
 	}
 }
 
-func query(t *testing.T, to *Postgres, sql string) []string {
+func query(t *testing.T, to *Stream, sql string) []string {
 	t.Helper()
 	rows, err := to.conn.Query(t.Context(), sql)
 	check(t, err)
@@ -53,7 +54,7 @@ func query(t *testing.T, to *Postgres, sql string) []string {
 	return values
 }
 
-func endMarker(t *testing.T, to *Postgres) {
+func endMarker(t *testing.T, to *Stream) {
 	want := []string{"a", `\.`, "b\n\\.\nc", "", `\N`, "\t\r\",", `\`, "ü"}
 	check(t, to.Commit(t.Context(), texts(want...), nil))
 	if got := query(t, to, "SELECT v FROM t ORDER BY ctid"); !slices.Equal(got, want) {
@@ -61,14 +62,14 @@ func endMarker(t *testing.T, to *Postgres) {
 	}
 }
 
-func refusedRows(t *testing.T, to *Postgres) {
+func refusedRows(t *testing.T, to *Stream) {
 	query(t, to, "CREATE TABLE t (v text PRIMARY KEY CHECK (v <> 'bad'))")
-	for _, to.To.Key = range [][]string{nil, {"v"}} {
+	for _, to.to.Key = range [][]string{nil, {"v"}} {
 		query(t, to, "DELETE FROM t")
 		rejected := collectRejects(to)
 		check(t, to.Commit(t.Context(), texts("x\x00", "a", "b", "bad", "c"), nil))
 		if got := fmt.Sprint(query(t, to, "SELECT v FROM t ORDER BY v"), *rejected); got != `[a b c] [{"v":"x\u0000"} {"v":"bad"}]` {
-			t.Errorf("key %v: %s", to.To.Key, got)
+			t.Errorf("key %v: %s", to.to.Key, got)
 		}
 	}
 	tooMany := processor.Fatal("too many")
@@ -78,24 +79,51 @@ func refusedRows(t *testing.T, to *Postgres) {
 	}
 }
 
-func wrongTable(t *testing.T, to *Postgres) {
+func wrongTable(t *testing.T, to *Stream) {
 	query(t, to, "CREATE TABLE t (v integer)")
 	collectRejects(to)
 	err := to.Commit(t.Context(), texts(slices.Repeat([]string{"text"}, 2*maxFirstRefusals)...), nil)
 	if _, fatal := errors.AsType[*processor.Failure](err); !fatal {
 		t.Errorf("got %v, want the job to fail", err)
 	}
-	if _, err := (&Postgres{To: &pb.PostgresSink{Table: "public.millrace_progress"}}).Begin(t.Context()); !strings.Contains(fmt.Sprint(err), "progress of all jobs") {
+	if _, err := NewStream(nil, &pb.PostgresSink{Table: "public.millrace_progress"}, "").Begin(t.Context()); !strings.Contains(fmt.Sprint(err), "progress of all jobs") {
 		t.Errorf("writing to the progress table: %v", err)
 	}
 }
 
-func largePostgresMarks(t *testing.T, to *Postgres) {
-	largeMarks(t, func() Sink { return &Postgres{To: to.To, Job: to.Job} })
+// texts returns results with the one column v.
+func texts(values ...string) *streaming.Results {
+	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "v", Type: arrow.BinaryTypes.String}}, nil))
+	b.Field(0).(*array.StringBuilder).AppendValues(values, nil)
+	return &streaming.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}
+}
+
+// collectRejects returns the list to which a sink adds its refused results.
+func collectRejects(sink streaming.Rejecter) *[]string {
+	var rejected []string
+	sink.OnReject(func(bad *processor.BadRecord) error {
+		rejected = append(rejected, string(bad.Record))
+		return nil
+	})
+	return &rejected
+}
+
+// The last mark comes back while its base appears, stays, shrinks and disappears.
+func largePostgresMarks(t *testing.T, to *Stream) {
+	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
+		want := streaming.JoinMark(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))
+		check(t, to.Commit(t.Context(), texts("a"), want))
+		reader := NewStream(nil, to.to, to.job)
+		got, err := reader.Last(t.Context())
+		check(t, reader.Close())
+		if err != nil || !slices.Equal(got, want) {
+			t.Fatalf("mark %d has %d bytes, want %d: %v", i, len(got), len(want), err)
+		}
+	}
 }
 
 // Nested values become JSON, and bytes stay bytes.
-func nestedValues(t *testing.T, to *Postgres) {
+func nestedValues(t *testing.T, to *Stream) {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "list", Type: arrow.ListOf(arrow.BinaryTypes.String), Nullable: true},
 		{Name: "struct", Type: arrow.StructOf(arrow.Field{Name: "a", Type: arrow.PrimitiveTypes.Int64, Nullable: true}), Nullable: true},
@@ -106,7 +134,7 @@ func nestedValues(t *testing.T, to *Postgres) {
 		t.Fatal(err)
 	}
 	defer batch.Release()
-	if err := to.Commit(t.Context(), &Results{Records: []arrow.RecordBatch{batch}}, nil); err != nil {
+	if err := to.Commit(t.Context(), &streaming.Results{Records: []arrow.RecordBatch{batch}}, nil); err != nil {
 		t.Fatal(err)
 	}
 	var quote string

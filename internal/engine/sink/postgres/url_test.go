@@ -1,4 +1,4 @@
-package sinks
+package postgres
 
 import (
 	"os"
@@ -6,8 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/stream/network"
+	"github.com/millrace/millrace/internal/engine/network"
 )
 
 func check(t *testing.T, err error) {
@@ -31,7 +30,7 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 			"me@db:5432/x": "granted", "me@db:5432,standby:5432/x?sslmode=require": "granted", "me@open:5432/x": "", "me:@open:5432/x": "",
 			"me@db:5432/x?host=open": "", "me:a%40b@open:5432/x": "a@b", "me@open:5432/x?password=a+b": "a+b",
 		} {
-			config, err := postgresConfig(rules, "postgres://"+url)
+			config, err := configOf(rules, "postgres://"+url)
 			check(t, err)
 			if config.Password != want || len(config.RuntimeParams) > 0 || want != "granted" && config.SSLCertMode != "disable" {
 				t.Errorf("%s: password %q, parameters %v, certificate %s", url, config.Password, config.RuntimeParams, config.SSLCertMode)
@@ -46,24 +45,11 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 		refused["db:5432/x?"+name+"="+passfile] = "only the parameters"
 	}
 	for url, want := range refused {
-		if _, err := postgresConfig(rules, "postgres://me@"+url); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := configOf(rules, "postgres://me@"+url); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", url, err, want)
 		}
 	}
-	if config, err := postgresConfig(nil, "postgres://me@anywhere/x"); err != nil || config.Password != "from-environment" {
+	if config, err := configOf(nil, "postgres://me@anywhere/x"); err != nil || config.Password != "from-environment" {
 		t.Errorf("the user's own process ignores PGPASSWORD: %v", err)
-	}
-}
-
-func TestWebhooksMustBeAllowed(t *testing.T) {
-	rules, err := network.Parse([]string{"hooks:443"})
-	check(t, err)
-	for url, allowed := range map[string]bool{
-		"https://hooks/secret": true, "https://hooks:443": true, "http://hooks/secret": false, "https://hooks:443@evil/secret": false, "https://%/secret": false,
-	} {
-		_, err := (&Webhook{To: &pb.Webhook{Url: url}, Network: rules}).Begin(t.Context())
-		if (err == nil) != allowed || err != nil && strings.Contains(err.Error(), "secret") {
-			t.Errorf("%s: %v", url, err)
-		}
 	}
 }

@@ -1,4 +1,4 @@
-package sinks
+package streaming
 
 import (
 	"bytes"
@@ -19,8 +19,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/stream/network"
 )
 
 // Webhook sends a request when an alert begins and when it ends, and retries failed requests. It can't
@@ -41,7 +41,7 @@ type Webhook struct {
 	now    time.Time // of the last window
 	failed time.Time // of the last failed request; zero if there is none
 	client http.Client
-	rejects
+	Rejects
 }
 
 // alert is firing, or its end is not yet sent. Checkpoints store its fields by name.
@@ -228,7 +228,7 @@ func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
 	defer answer.Body.Close()
 	switch answer.StatusCode {
 	case http.StatusBadRequest, http.StatusRequestEntityTooLarge, http.StatusUnprocessableEntity: // a retry would get the same answer
-		return w.reject(body, refusal{answer.Status}.Error())
+		return w.Reject(body, refusal{answer.Status}.Error())
 	}
 	if answer.StatusCode >= http.StatusMultipleChoices {
 		return refusal{answer.Status}

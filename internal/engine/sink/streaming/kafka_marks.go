@@ -1,4 +1,4 @@
-package sinks
+package streaming
 
 import (
 	"bytes"
@@ -12,8 +12,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/stream/kafka"
 )
 
 // marks is the compacted topic that holds each job's mark. The head has the key JOB. The base

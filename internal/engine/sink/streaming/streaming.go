@@ -1,6 +1,6 @@
-// Package sinks writes a stream's results, epoch by epoch. Package stream decides what the results
-// are, and when they are written.
-package sinks
+// Package streaming writes a stream's results, epoch by epoch. Package stream decides what the results
+// are, and when they are written. The sink for tables is in package postgres.
+package streaming
 
 import (
 	"bytes"
@@ -111,15 +111,16 @@ type Rejecter interface {
 	OnReject(skip func(*processor.BadRecord) error)
 }
 
-// rejects implements Rejecter.
-type rejects struct {
+// Rejects implements Rejecter.
+type Rejects struct {
 	skip func(*processor.BadRecord) error
 }
 
 // OnReject sets the function that takes refused results.
-func (r *rejects) OnReject(skip func(*processor.BadRecord) error) { r.skip = skip }
+func (r *Rejects) OnReject(skip func(*processor.BadRecord) error) { r.skip = skip }
 
-func (r *rejects) reject(result []byte, reason string) error {
+// Reject sets a refused result aside.
+func (r *Rejects) Reject(result []byte, reason string) error {
 	return r.skip(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
 }
 

@@ -1,4 +1,4 @@
-package sinks
+package postgres
 
 import (
 	"cmp"
@@ -10,8 +10,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/stream/network"
 )
 
 // urlParameters are the settings that a client's URL may have. None of them reads a file.
@@ -24,9 +24,9 @@ var urlParts = regexp.MustCompile(`^postgres(?:ql)?://(?:[^:@/]*:([^@/]*)@)?[^?]
 
 const badURL = "sink.postgres.url can't be read: write postgres://user@host:port/database"
 
-// postgresConfig parses a job's URL. Without rules, PG* variables and ~/.pgpass apply as in
+// configOf parses a job's URL. Without rules, PG* variables and ~/.pgpass apply as in
 // psql. With rules, the password comes from the URL or from the rule for its address.
-func postgresConfig(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
+func configOf(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
 	if rules == nil {
 		config, err := pgx.ParseConfig(text)
 		if err != nil {

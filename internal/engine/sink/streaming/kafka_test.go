@@ -1,4 +1,4 @@
-package sinks
+package streaming
 
 import (
 	"strings"
@@ -11,7 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/stream/kafka"
+	"github.com/millrace/millrace/internal/engine/kafka"
 )
 
 // withKafka runs a test in virtual time, with a sink whose topic accepts 2,000 bytes.

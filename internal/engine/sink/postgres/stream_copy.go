@@ -1,0 +1,108 @@
+package postgres
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// maxFirstRefusals is how many rows a table may refuse before it has accepted any. More mean
+// that the table doesn't fit the results.
+const maxFirstRefusals = 20
+
+// copier writes the rows of one epoch.
+type copier struct {
+	*Stream
+	tx                pgx.Tx
+	batches           []arrow.RecordBatch
+	text              []byte // the rows in COPY's text format
+	offsets           []int  // row i is text[offsets[i]:offsets[i+1]]
+	copySQL, afterSQL string
+	refused           int
+}
+
+// write adds rows to the table. With a key they pass through a temporary table.
+func (s *Stream) write(ctx context.Context, tx pgx.Tx, batches []arrow.RecordBatch) error {
+	schema := batches[0].Schema()
+	table := pgx.Identifier(strings.Split(s.to.GetTable(), ".")).Sanitize()
+	if !s.made {
+		if _, err := tx.Exec(ctx, s.definition(table, schema)); err != nil {
+			return err
+		}
+		s.made = true
+	}
+	columns := make([]string, schema.NumFields())
+	for i, f := range schema.Fields() {
+		columns[i] = pgx.Identifier{f.Name}.Sanitize()
+	}
+	c := &copier{Stream: s, tx: tx, batches: batches, offsets: []int{0}, afterSQL: "RELEASE part"}
+	into, list := table, strings.Join(columns, ", ")
+	if len(s.to.GetKey()) > 0 {
+		into = "millrace_rows"
+		c.afterSQL = fmt.Sprintf("%s; TRUNCATE %s; %s", s.merge(table, into, columns), into, c.afterSQL)
+		if _, err := tx.Exec(ctx, fmt.Sprintf("CREATE TEMP TABLE %s ON COMMIT DROP AS SELECT %s FROM %s LIMIT 0", into, list, table)); err != nil {
+			return err
+		}
+	}
+	c.copySQL = fmt.Sprintf("COPY %s (%s) FROM STDIN WITH (ENCODING 'UTF8')", into, list)
+	for _, batch := range batches {
+		appendRow := rowEncoder(batch)
+		for row := range int(batch.NumRows()) {
+			c.text = appendRow(c.text, row)
+			c.offsets = append(c.offsets, len(c.text))
+		}
+	}
+	return c.insert(ctx, 0, len(c.offsets)-1)
+}
+
+// insert writes the rows [from, to). It finds refused rows by bisection and sets them aside.
+func (c *copier) insert(ctx context.Context, from, to int) error {
+	_, err := c.tx.Exec(ctx, "SAVEPOINT part")
+	if err == nil {
+		_, err = c.conn.PgConn().CopyFrom(ctx, bytes.NewReader(c.text[c.offsets[from]:c.offsets[to]]), c.copySQL)
+	}
+	if err == nil {
+		_, err = c.tx.Exec(ctx, c.afterSQL)
+	}
+	c.proven = c.proven || err == nil
+	refusal, is := errors.AsType[*pgconn.PgError](err)
+	if !is || !causedByRow(refusal) || !c.proven && c.refused == maxFirstRefusals {
+		return err
+	}
+	if _, err := c.tx.Exec(ctx, "ROLLBACK TO part; RELEASE part"); err != nil {
+		return err
+	}
+	if to-from <= 1 {
+		c.refused++
+		return c.Reject(c.rowAsJSON(from), "PostgreSQL refuses the row: "+refusal.Message)
+	}
+	middle := (from + to) / 2
+	if err := c.insert(ctx, from, middle); err != nil {
+		return err
+	}
+	return c.insert(ctx, middle, to)
+}
+
+// causedByRow is true for bad values, violated constraints, size limits and triggers' exceptions.
+func causedByRow(err *pgconn.PgError) bool {
+	return slices.Contains([]string{"22", "23", "54", "P0"}, errorClass(err))
+}
+
+func (c *copier) rowAsJSON(row int) []byte {
+	for _, batch := range c.batches {
+		if row < int(batch.NumRows()) {
+			return format.RowText(batch, row)
+		}
+		row -= int(batch.NumRows())
+	}
+	return nil
+}

@@ -198,6 +198,8 @@ func (b *builder) measureCalls(ctx context.Context) error {
 	}
 	if b.numbered {
 		exact = math.MaxInt64
+	} else if b.assumesObjects() { // a count would open them all
+		exact = 0
 	}
 	perRecord, err := b.reader().Number(ctx, fragments, exact)
 	for _, calls := range all {

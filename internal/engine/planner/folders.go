@@ -21,7 +21,7 @@ import (
 
 // hasPathColumns reports whether the files' paths may give columns, which only a query adds.
 func (p *planner) hasPathColumns() bool {
-	return p.spec.GetSource().GetFilename() || len(folderKeys(p.spec.GetSource(), p.plan.GetFragments())) > 0
+	return p.spec.GetSource().GetFilename() || len(folderKeys(p.spec.GetSource(), p.allFiles())) > 0
 }
 
 // placeOf returns a part that has only a file's values of filename and of the folders' columns.
@@ -67,7 +67,7 @@ func (p *planner) folderType(ctx context.Context, name string) string {
 
 // folderValues returns the values of a column in the names of folders, without NULLs.
 func (p *planner) folderValues(name string) (values []string) {
-	for _, f := range p.plan.GetFragments() {
+	for _, f := range p.allFiles() {
 		if value, ok := format.PlaceValue(placeOf(p.spec.GetSource(), f), name); ok {
 			values = append(values, value)
 		}
@@ -92,7 +92,7 @@ func (p *planner) keepsOwn(name string) bool {
 
 // fromFolders reports whether a column has its values from folder names.
 func (p *planner) fromFolders(name string) bool {
-	keys := folderKeys(p.spec.GetSource(), p.plan.GetFragments())
+	keys := folderKeys(p.spec.GetSource(), p.allFiles())
 	return !p.keepsOwn(name) && slices.ContainsFunc(keys, func(key string) bool { return sqlname.Equal(key, name) })
 }
 
@@ -111,7 +111,7 @@ func (p *planner) addFilename() error {
 // addFolders adds the columns that folders are named after. One that replaces a column of the files
 // takes its place.
 func (p *planner) addFolders(ctx context.Context) {
-	for _, name := range folderKeys(p.spec.GetSource(), p.plan.GetFragments()) {
+	for _, name := range folderKeys(p.spec.GetSource(), p.allFiles()) {
 		folder := &pb.Column{Name: name, Type: p.folderType(ctx, name)}
 		switch at := slices.IndexFunc(p.columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), name) }); {
 		case p.keepsOwn(name):
@@ -138,10 +138,28 @@ func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
 	if d.ReadsClock {
 		now = p.clock()
 	}
-	fragments := p.plan.GetFragments()
+	all := p.allFiles()
+	if len(p.heldBack) > 0 {
+		if needed, _ := p.filterFiles(ctx, p.heldBack, p.folders, d.FileCondition, now); len(needed) > 0 {
+			return errHeldBack
+		}
+		p.heldBack = nil
+	}
+	if p.plan.Fragments, _ = p.filterFiles(ctx, p.plan.GetFragments(), p.folders, d.FileCondition, now); len(p.plan.Fragments) == 0 {
+		p.plan.Fragments = all[:min(len(all), 1)]
+	}
+	if left := len(all) - len(p.plan.Fragments); left > 0 {
+		p.plan.Notes = append(p.plan.Notes, fmt.Sprintf("%d of %d files can't match, and are not read", left, len(all)))
+	}
+	return ctx.Err()
+}
+
+// filterFiles divides files by a condition on their names and on the columns of their folders. If the condition
+// fails on a value, all are kept.
+func (p *planner) filterFiles(ctx context.Context, fragments []*pb.Fragment, folders []*pb.Column, condition string, now int64) (kept, others []*pb.Fragment) {
 	rows := make([]string, len(fragments))
 	const index = `"file/index"` // no folder has a slash in its name
-	columns, names := p.folders, []string{index}
+	columns, names := folders, []string{index}
 	if format.Find(columns, "filename") == nil {
 		columns = slices.Concat(columns, format.LineColumns()[1:2])
 	}
@@ -159,17 +177,17 @@ func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
 		}
 		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}
-	kept, err := p.queries.RowsAt(duckdb.WithoutLimit(ctx), now, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
-		index, strings.Join(rows, ", "), strings.Join(names, ", "), d.FileCondition))
-	if err != nil || len(kept) == len(fragments) {
-		return ctx.Err() // if the condition fails on a value, all files stay
+	matching, err := p.queries.RowsAt(duckdb.WithoutLimit(ctx), now, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
+		index, strings.Join(rows, ", "), strings.Join(names, ", "), condition))
+	if err != nil {
+		return fragments, nil
 	}
-	left := slices.Repeat(fragments[:1], max(len(kept), 1))
-	for i, row := range kept {
-		at, _ := strconv.Atoi(row[0])
-		left[i] = fragments[at]
+	for i, f := range fragments {
+		if len(kept) < len(matching) && matching[len(kept)][0] == strconv.Itoa(i) {
+			kept = append(kept, f)
+		} else {
+			others = append(others, f)
+		}
 	}
-	p.plan.Fragments = left
-	p.plan.Notes = append(p.plan.Notes, fmt.Sprintf("%d of %d files can't match, and are not read", len(fragments)-len(left), len(fragments)))
-	return nil
+	return kept, others
 }

@@ -78,7 +78,7 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 		deps.Queries = sql.OpenPlanner
 	}
 	p := &planner{
-		spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
+		job: job, spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
 		source: source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
 		pins:   pins{temp: deps.TempDir}, described: map[*pb.Table]*planner{},
 	}
@@ -94,6 +94,14 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 }
 
 func (p *planner) run(ctx context.Context) (*pb.Plan, error) {
+	plan, err := p.runOnce(ctx)
+	if failed, _ := errors.AsType[*processor.Failure](err); len(p.heldBack) > 0 && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
+		return p.withAllObjects().runOnce(ctx) // the query may also name a column that only those objects have
+	}
+	return plan, err
+}
+
+func (p *planner) runOnce(ctx context.Context) (*pb.Plan, error) {
 	defer p.close()
 	if err := api.UnknownPart(p.spec); err != nil {
 		return nil, processor.Unable("%v: this worker is older than its coordinator, so upgrade it", err)
@@ -117,6 +125,7 @@ const (
 
 // planner holds the state of planning one job.
 type planner struct {
+	job       *pb.JobContext
 	spec      *pb.JobSpec
 	before    *pb.Plan       // of the job that this one replaces; nil if there is none
 	widenings []*pb.Widening // of a job that has started again
@@ -152,6 +161,9 @@ type planner struct {
 	textFault error                         // why only programs can read the source's CSV
 
 	declaredFolders []*pb.Column // the folders' columns in source.types
+
+	heldBack []*pb.Fragment // see holdBack; nil once leaveOut has agreed
+	opensAll bool           // nothing is held back
 }
 
 func (p *planner) close() {
@@ -253,6 +265,9 @@ func (p *planner) make(ctx context.Context) (err error) {
 		return err
 	}
 	b, err := p.build(ctx)
+	if err == nil && len(p.heldBack) > 0 {
+		err = errHeldBack
+	}
 	if err == nil {
 		err = b.sink(ctx)
 	}
@@ -281,18 +296,24 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 		p.readLists(fragments)
 		return p.placeOutputs(fragments)
 	}
-	options, stages := p.source, p.spec.GetStages()
-	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
-	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(p.spec), p.flagTable()
-	if p.sniffed, err = source.Sniff(ctx, p.sourceToSniff(), fragments, options); err != nil {
-		return err
-	}
 	p.plan.Fragments = fragments
-	p.plan.Format, p.plan.Columns, p.plan.Documents = p.sniffed.Format, p.sniffed.Columns, p.sniffed.Documents
-	p.plan.Mixed = p.sniffed.Mixed
 	if err := p.placeOutputs(fragments); err != nil {
 		return err
 	}
+	p.holdBack(ctx)
+	return p.sniff(ctx)
+}
+
+// sniff finds the format of the plan's fragments, and the dialect and columns of CSV.
+func (p *planner) sniff(ctx context.Context) (err error) {
+	options, stages := p.source, p.spec.GetStages()
+	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
+	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(p.spec), p.flagTable()
+	if p.sniffed, err = source.Sniff(ctx, p.sourceToSniff(), p.plan.GetFragments(), options); err != nil {
+		return err
+	}
+	p.plan.Format, p.plan.Columns, p.plan.Documents = p.sniffed.Format, p.sniffed.Columns, p.sniffed.Documents
+	p.plan.Mixed = p.sniffed.Mixed
 	if p.plan.GetFormat() == pb.Format_FORMAT_CSV && p.sniffed.Packed == nil {
 		return p.readCSV(ctx)
 	}

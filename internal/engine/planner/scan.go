@@ -77,6 +77,7 @@ func (b *builder) placeScans(ctx context.Context) error {
 		b.plan.Scans = scans
 	}
 	pointAtScans(b.stages, b.plan)
+	b.enlargeBatches()
 	return nil
 }
 

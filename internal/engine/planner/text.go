@@ -20,9 +20,7 @@ import (
 )
 
 const (
-	// sampleFiles is how many files are sampled.
-	sampleFiles = 64
-	// mostSampled replaces sampleFiles if the whole input is no larger than the sample.
+	// mostSampled replaces source.SampleFiles if the whole input is no larger than the sample.
 	mostSampled = 1024
 	// maxColumns is the width of the widest CSV that can be queried. DuckDB plans a wider one for minutes.
 	maxColumns = 100_000
@@ -39,8 +37,8 @@ type fileStart struct {
 // starts reads the sample: the starts of some files, in their order. Blank ones are left out.
 func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
 	fragments := p.plan.GetFragments()
-	most := sampleFiles
-	if total(fragments) <= sampleBytes {
+	most := source.SampleFiles
+	if total(fragments) <= sampleBytes && !p.assumesObjects() {
 		most = mostSampled
 	}
 	picked := source.Spread(fragments, most)
@@ -49,18 +47,16 @@ func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
 	if p.plan.GetDocuments() {
 		read = source.ReadDocuments
 	}
-	var starts []fileStart
-	for _, i := range picked {
-		start, err := read(ctx, p.spec.GetSource(), fragments[i], cmp.Or(p.sample, sampleBytes)/int64(len(picked)), p.source)
-		if err != nil {
-			return nil, err
-		}
-		p.seen = p.seen && start.Whole
-		if len(bytes.TrimSpace(start.Text)) > 0 {
-			starts = append(starts, fileStart{i, start})
-		}
+	starts, sampled := make([]fileStart, len(picked)), make([]*pb.Fragment, len(picked))
+	for k, i := range picked {
+		starts[k].fragment, sampled[k] = i, fragments[i]
 	}
-	return starts, nil
+	err := p.source.ForEach(ctx, sampled, func(k int) (err error) {
+		starts[k].Sample, err = read(ctx, p.spec.GetSource(), sampled[k], cmp.Or(p.sample, sampleBytes)/int64(len(picked)), p.source)
+		return err
+	})
+	p.seen = p.seen && !slices.ContainsFunc(starts, func(s fileStart) bool { return !s.Whole })
+	return slices.DeleteFunc(starts, func(s fileStart) bool { return len(bytes.TrimSpace(s.Text)) == 0 }), err
 }
 
 // readCSV finds the dialect and the columns of CSV files.
@@ -85,6 +81,10 @@ func (p *planner) readCSV(ctx context.Context) error {
 		samples[i] = s.Sample
 	}
 	files := &csvFiles{planner: p, given: given, starts: starts, table: reader.DetectCSV(samples, given)}
+	if !files.table.Header && !given.HasHeader && p.assumesObjects() { // a batch can't tell a header from a record
+		p.source.OpenAll = true
+		return p.sniff(ctx)
+	}
 	p.plan.Csv = p.csvOf(files.table.Dialect)
 	if err := cmp.Or(files.checkQuotes(), files.checkNoHeader(), files.unite(ctx)); err != nil {
 		return err
@@ -208,6 +208,8 @@ func (f *csvFiles) unite(ctx context.Context) error {
 		s, line := fileStart{fragment: i}, f.headerLine(i)
 		if len(sampled) > 0 && sampled[0].fragment == i {
 			s, sampled = sampled[0], sampled[1:]
+		} else if fragment.GetAssumed() {
+			continue
 		} else if fragment.Header = byLine[line]; fragment.Header > 0 || f.seen || !f.table.Header || fragment.GetSizeBytes() == 0 {
 			continue
 		}
@@ -240,6 +242,9 @@ func (f *csvFiles) unite(ctx context.Context) error {
 		f.plan.Headers = headers
 		return nil
 	}
+	if len(headers) == 1 && f.table.Header && f.assumesObjects() {
+		f.plan.AssumedHeader = headers[0]
+	}
 	for _, fragment := range f.plan.GetFragments() {
 		fragment.Header = 0
 	}
@@ -260,7 +265,7 @@ func (f *csvFiles) headerLine(fragment int) string {
 // that SQL can't have are replaced: programs can still read such a file.
 func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err error) {
 	names, ok := f.table.Names(s.Sample)
-	for size := int64(sampleBytes / sampleFiles); !ok; size *= 4 {
+	for size := int64(sampleBytes / source.SampleFiles); !ok; size *= 4 {
 		if size/4 > f.table.MaxRecord+sampleBytes {
 			return nil, processor.Fatal("%s: its header has no end: is --csv-quote or --csv-skip right?", f.nameOf(s.fragment))
 		}
@@ -269,9 +274,7 @@ func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err
 		}
 		names, ok = f.table.Names(s.Sample)
 	}
-	if given := f.spec.GetSource().GetCsv().GetNames(); len(given) > 0 && names != nil {
-		names = reader.Distinct(slices.Concat(given, names[min(len(given), len(names)):]))
-	}
+	names = source.Renamed(names, f.spec.GetSource())
 	for i, name := range names {
 		switch {
 		case f.textFault != nil:

@@ -106,12 +106,12 @@ func planOf(t *testing.T, src *pb.Source) *pb.Plan {
 
 func TestHeadersOutsideTheSample(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
-	for i := range 2 * sampleFiles {
+	for i := range 2 * source.SampleFiles {
 		writeFile(t, fmt.Sprintf("%03d.csv", i), fmt.Sprintf("id,c%d\n1,%d.5\n", i/2, i))
 	}
 	writeFile(t, "large.csv", "id\n"+strings.Repeat("1\n", sampleBytes))
 	plan := planOf(t, &pb.Source{Files: []string{"*.csv"}, UnionByName: true})
-	for i, f := range plan.GetFragments()[:2*sampleFiles] {
+	for i, f := range plan.GetFragments()[:2*source.SampleFiles] {
 		name := fmt.Sprint("c", i/2)
 		if c := plan.GetColumns()[1+i/2]; plan.GetHeaders()[f.GetHeader()-1].GetNames()[1] != name || c.GetName() != name || c.GetType() != "DOUBLE" {
 			t.Fatalf("%s has the header %d and the column %v", f.GetName(), f.GetHeader(), c)
@@ -121,7 +121,7 @@ func TestHeadersOutsideTheSample(t *testing.T) {
 
 func TestALaterHeaderOutsideTheSample(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
-	for i := range 4 * sampleFiles {
+	for i := range 4 * source.SampleFiles {
 		writeFile(t, fmt.Sprintf("%03d.csv", i), "x,1\ny,2\n")
 	}
 	writeFile(t, "001.csv", "s,n\nz,3\n")

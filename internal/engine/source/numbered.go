@@ -40,6 +40,9 @@ func (r *Reader) openNumbered(ctx context.Context, s *pb.Split) (_ io.ReadCloser
 			content.Close()
 		}
 	}()
+	if err := r.confirmFormat(ctx, f, content.file); err != nil {
+		return nil, err
+	}
 	in, err := Decoded(content, r.source)
 	if err != nil {
 		return nil, err

@@ -24,6 +24,8 @@ type Reader struct {
 	raw     bool // opened text includes the byte order mark, the preamble and the header
 	source  *pb.Source
 	options Options
+
+	assumedHeader []string // see Plan.assumed_header
 }
 
 // NewReader returns a reader for a source. It ignores the plan's fragments and stages.
@@ -35,6 +37,7 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 	if src.GetIgnoreErrors() { // a record that only disproves a guessed type is good, and restarts the job
 		r.input.Ignores = func(bad *processor.BadRecord) bool { return !(&Widenings{Plan: plan}).Add(bad) }
 	}
+	r.assumedHeader = plan.GetAssumedHeader().GetNames()
 	r.dialect, r.invalid = format.DialectOf(r.input)
 	return r
 }

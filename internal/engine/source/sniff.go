@@ -55,7 +55,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*pb.Fragment, o Opti
 	if s.Format = src.GetFormat(); src.GetRecordStart() != "" {
 		s.Format = pb.Format_FORMAT_LINES
 	}
-	if err := o.ForEach(ctx, fragments, s.peek); err != nil {
+	if err := s.peekAll(); err != nil {
 		return nil, err
 	}
 	s.Packed = s.lakeProblem()
@@ -109,6 +109,7 @@ type traits struct {
 // peek looks at the start of one file.
 func (s *sniffer) peek(i int) error {
 	f, t := s.fragments[i], &s.traits[i]
+	f.Assumed = false
 	if f.GetUnit() == pb.Unit_UNIT_RECORDS {
 		t.format = cmp.Or(s.Format, pb.Format_FORMAT_LINES)
 		t.look([]byte(strings.Join(s.source.GetRecords(), "\n")))

@@ -41,6 +41,8 @@ type Options struct {
 	AnyText bool
 	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.
 	AsLines bool
+	// OpenAll keeps Sniff from assuming that objects are like the sampled ones.
+	OpenAll bool
 	// FlagTable is the table that the flags in notes must name; empty if plain flags will do.
 	FlagTable string
 	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
@@ -50,7 +52,8 @@ type Options struct {
 	// holds one record of another file.
 	Shift int64
 
-	ahead *fetchAhead // nil unless the objects of a batch are read in order
+	ahead  *fetchAhead // nil unless the objects of a batch are read in order
+	opened File        // if not nil, open returns it
 }
 
 // Below returns the path of a source's entry. A relative entry starts from the source's folder, or
@@ -103,6 +106,8 @@ func (o Options) isRemote(f *pb.Fragment) bool { return IsObject(f) && !o.Upload
 // open opens a fragment's file. The context must last until the file is closed.
 func (o Options) open(ctx context.Context, f *pb.Fragment) (File, error) {
 	switch {
+	case o.opened != nil:
+		return o.opened, nil
 	case o.isRemote(f):
 		return openObject(ctx, f, o)
 	case o.uploaded():

@@ -54,6 +54,7 @@ func tooLong(f *pb.Fragment, at, limit int64) error {
 // readHead reads a file's text from its start until the first record begins. It returns all
 // that it has read, in the buffer if that is large enough, and the length of the head in it.
 func (r *Reader) readHead(f *pb.Fragment, in io.Reader, buffer []byte) (text []byte, head int, err error) {
+	confirms := f.GetAssumed() && r.assumedHeader != nil
 	for text = buffer[:0]; ; text = slices.Grow(text, len(text)) {
 		n, err := api.ReadChunk(in, text[len(text):cap(text)])
 		text = text[:len(text)+n]
@@ -61,13 +62,18 @@ func (r *Reader) readHead(f *pb.Fragment, in io.Reader, buffer []byte) (text []b
 		if err != nil && !last {
 			return nil, 0, err
 		}
-		if r.raw {
+		if r.raw && !confirms {
 			return text, 0, nil
 		}
 		if isUTF16(text) {
 			return nil, 0, utf16Error(f.GetPath())
 		}
 		if head, _ = r.dialect.Head(text, last); head >= 0 {
+			if confirms {
+				if err := r.confirmHeader(f, text[:head]); err != nil || r.raw {
+					return text, 0, err
+				}
+			}
 			return text, head, nil
 		}
 		if int64(len(text))/2 > r.dialect.MaxRecord {
@@ -100,7 +106,9 @@ func (r *Reader) openText(ctx context.Context, s *pb.Split) (io.ReadCloser, erro
 		return nil, openError(f, err)
 	}
 	t := &textReader{ctx: ctx, reader: r, fragment: f, file: file, to: min(s.GetTo(), f.GetSizeBytes())}
-	err = t.seek(s.GetFrom())
+	if err = r.confirmFormat(ctx, f, file); err == nil {
+		err = t.seek(s.GetFrom())
+	}
 	if err = cmp.Or(verify(file, f), err); err != nil { // after seek, so that it covers the head
 		t.Close()
 		return nil, err

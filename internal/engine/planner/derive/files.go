@@ -32,6 +32,27 @@ func (d *deriver) fileCondition(ctx context.Context, queries []any) (string, err
 	return strings.Join(texts, " AND "), err
 }
 
+// LikelyFileCondition guesses a query's FileCondition before the input's columns are known, from the names of
+// the PerFile columns alone. It returns "" for a query that is wrong or not allowed.
+func LikelyFileCondition(ctx context.Context, q Querier, query string, perFile []string) string {
+	root, err := parseOne(ctx, q, query)
+	tables := find(root, isData)
+	if err != nil || len(tables) != 1 || selectOf(tables[0]) == nil {
+		return ""
+	}
+	var found []node
+	for _, e := range conjuncts(child(selectOf(tables[0]).node, "where_clause")) {
+		if namesColumns(e, tables[0].node, func(name string, _ bool) bool { return hasName(perFile, name) || clockKeywords[fold(name)] != "" }) {
+			found = append(found, unqualified(e, tables[0].node))
+		}
+	}
+	if len(found) == 0 || checkNodes(listOf(found), nil) != nil || checkSize([]any{root}) != nil {
+		return ""
+	}
+	texts, _ := printExpressions(ctx, q, found) // none after an error
+	return strings.Join(texts, " AND ")
+}
+
 // unqualified returns a copy of an expression without a table's name before its columns.
 func unqualified(e, table node) node {
 	return rewriteNode(copyOf(e), func(n node) (node, bool) {

@@ -1,0 +1,130 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/location"
+)
+
+// A look at an object costs a request. So planning opens a sample of the text objects, and assumes that the
+// others with the same extensions are alike. The batch that reads an assumed object checks that.
+
+// SampleFiles is how many files of a source are sampled.
+const SampleFiles = 64
+
+// nameKind is what a file's name and the job say about its content.
+type nameKind struct {
+	format      pb.Format
+	compression pb.Compression
+}
+
+func (s *sniffer) kindOf(f *pb.Fragment) nameKind {
+	compression, _ := api.CompressionOf(location.WithoutQuery(f.GetPath()))
+	return nameKind{cmp.Or(s.Format, FormatCalled(f.GetPath())), compression}
+}
+
+// peekAll gives each file its traits.
+func (s *sniffer) peekAll() error {
+	if s.options.OpenAll || s.source.GetUnionByName() || !slices.ContainsFunc(s.fragments, IsObject) {
+		return s.options.ForEach(s.ctx, s.fragments, s.peek)
+	}
+	if err := s.options.measureAll(s.ctx, s.fragments); err != nil { // sizes decide about the sample
+		return err
+	}
+	sample := Spread(s.fragments, SampleFiles)
+	if err := s.options.ForEach(s.ctx, s.fragments, func(i int) error {
+		if slices.Contains(sample, i) {
+			return s.peek(i)
+		}
+		return nil
+	}); err != nil {
+		return err
+	}
+	usual := s.usualCompressions(sample)
+	return s.options.ForEach(s.ctx, s.fragments, func(i int) error {
+		f := s.fragments[i]
+		switch kind := s.kindOf(f); {
+		case slices.Contains(sample, i):
+		case IsObject(f) && hasContent(f) && usual[kind] != pb.Compression_COMPRESSION_UNSPECIFIED:
+			f.Assumed, f.Compression, s.traits[i].format = true, usual[kind], kind.format
+		default:
+			return s.peek(i)
+		}
+		return nil
+	})
+}
+
+// usualCompressions returns the compression of each kind whose sampled files are all the text that their
+// names promise, and are compressed alike.
+func (s *sniffer) usualCompressions(sample []int) map[nameKind]pb.Compression {
+	usual := map[nameKind]pb.Compression{}
+	for _, i := range sample {
+		kind, t, own := s.kindOf(s.fragments[i]), s.traits[i], s.fragments[i].GetCompression()
+		asNamed := isText(t.format) && t.format == kind.format && t.packed == nil
+		if others, seen := usual[kind]; !asNamed || seen && others != own {
+			own = pb.Compression_COMPRESSION_UNSPECIFIED
+		}
+		usual[kind] = own
+	}
+	return usual
+}
+
+// borrowed is a file that its owner closes.
+type borrowed struct{ File }
+
+func (borrowed) Close() error { return nil }
+
+// confirmFormat looks at the start of an assumed object as planning would have.
+func (r *Reader) confirmFormat(ctx context.Context, f *pb.Fragment, file File) error {
+	if !f.GetAssumed() {
+		return nil
+	}
+	own := proto.CloneOf(f)
+	s := &sniffer{ctx: ctx, source: r.source, fragments: []*pb.Fragment{own}, traits: make([]traits, 1), options: Options{opened: borrowed{file}}}
+	s.Format = r.input.Format
+	s.anyDocument.Store(r.input.Documents)
+	const advice = "read it in a separate job, or add --union-by-name, with which planning opens every object"
+	switch err := s.peek(0); {
+	case err != nil:
+		return err
+	case own.GetCompression() != f.GetCompression():
+		return processor.Fatal("%s: its compression is %s, but that of the sampled objects is %s: %s",
+			f.GetName(), api.ShortName(own.GetCompression()), api.ShortName(f.GetCompression()), advice)
+	case s.traits[0].packed != nil:
+		return processor.Fatal("%v", s.traits[0].packed)
+	case s.traits[0].document && !r.input.Documents:
+		return processor.Fatal("%s: is a JSON document, but the sampled objects have one record on each line: %s", f.GetName(), advice)
+	}
+	return nil
+}
+
+// confirmHeader compares the header in an assumed CSV object's head with that of the sampled objects.
+func (r *Reader) confirmHeader(f *pb.Fragment, head []byte) error {
+	names, _ := (&reader.Table{Dialect: *r.dialect}).Names(reader.Sample{Text: head, Whole: true})
+	if names = Renamed(names, r.source); names == nil || slices.EqualFunc(names, r.assumedHeader, sameName) {
+		return nil
+	}
+	return processor.Fatal("%s: has the columns %.300s, but the sampled objects have %.300s (--union-by-name unites them)",
+		f.GetName(), fmt.Sprintf("%q", names), fmt.Sprintf("%q", r.assumedHeader))
+}
+
+// sameName compares a name in a header with one in a plan, which is valid UTF-8.
+func sameName(own, planned string) bool { return strings.ToValidUTF8(own, "\ufffd") == planned }
+
+// Renamed replaces the first names of a CSV header with those that the source gives.
+func Renamed(names []string, src *pb.Source) []string {
+	if given := src.GetCsv().GetNames(); len(given) > 0 && names != nil {
+		return reader.Distinct(slices.Concat(given, names[min(len(given), len(names)):]))
+	}
+	return names
+}

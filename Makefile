@@ -6,7 +6,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release test long race sim combos tpc large upgrade fuzz lint proto generate nocgo macos bench check
+.PHONY: help build release test long race sim combos tpc buckets large upgrade fuzz lint proto generate nocgo macos bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -38,6 +38,9 @@ combos: ## Compare SEEDS random jobs with DuckDB.
 
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
 	GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
+
+buckets: ## Test buckets at full size: 100,000 objects, and a fault at every request.
+	LONG_TESTS=1 BUCKET_TESTS=full go test -run Bucket -timeout 0 ./...
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./internal/tests/combos -run TestLarge -large=100

@@ -119,7 +119,7 @@ func (l Location) Names() []string {
 	return strings.FieldsFunc(key, func(c rune) bool { return c == '/' || c == '\\' })
 }
 
-// decodeFully decodes percent signs, also those that the decoding brings up. It keeps invalid ones.
+// decodeFully decodes percent escapes repeatedly, so that %252e becomes a dot. It keeps invalid escapes.
 func decodeFully(text string) string {
 	var decoded []byte
 	for i := range len(text) {

@@ -8,14 +8,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/runner/output"
 )
 
@@ -163,23 +162,17 @@ func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 
 // IsJobFile reports whether path has the extension of a job file.
 func IsJobFile(path string) bool {
-	return slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(filepath.Ext(path)))
+	return slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(location.Ext(path)))
 }
 
 // readJob reads and checks a job file, as api.ParseJob does. The path "-" means standard input.
 func readJob(path string, more ...func(*pb.JobSpec) api.Faults) (*pb.JobSpec, error) {
-	file, name := os.Stdin, "stdin"
-	if path != "-" {
-		opened, err := os.Open(path)
-		if err != nil {
-			return nil, fmt.Errorf("job file: %w", err)
-		}
-		defer opened.Close()
-		file, name = opened, path
-	}
-	data, err := io.ReadAll(io.LimitReader(file, api.MaxJobFileBytes+1))
+	data, err := readFile(path, api.MaxJobFileBytes)
 	if err != nil {
 		return nil, fmt.Errorf("job file: %w", err)
 	}
-	return api.ParseJob(data, name, more...)
+	if path == "-" {
+		path = "stdin"
+	}
+	return api.ParseJob(data, path, more...)
 }

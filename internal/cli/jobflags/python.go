@@ -2,11 +2,10 @@ package jobflags
 
 import (
 	"fmt"
-	"io"
-	"os"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // embedModules copies the source code of each Python stage into the job, because workers may not
@@ -19,6 +18,9 @@ func embedModules(spec *pb.JobSpec) error {
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
 			continue
 		}
+		if location.IsURL(path) { // its imports would be missing
+			return fmt.Errorf("the Python file %s must be local: download it", location.Redacted(path))
+		}
 		text, err := readText(path)
 		if err != nil {
 			return fmt.Errorf("the Python function %s: %w", stage.GetPython(), err)
@@ -28,14 +30,8 @@ func embedModules(spec *pb.JobSpec) error {
 	return nil
 }
 
-// readText reads a Python file or a query file. It stops one byte after the size limit, so that
-// api.Check can report a file that is too large.
+// readText reads a Python file or a query file.
 func readText(path string) (string, error) {
-	file, err := os.Open(path)
-	if err != nil {
-		return "", err
-	}
-	defer file.Close()
-	text, err := io.ReadAll(io.LimitReader(file, api.MaxInlineBytes+1))
+	text, err := readFile(path, api.MaxInlineBytes)
 	return string(text), err
 }

@@ -3,22 +3,22 @@ package jobflags
 import (
 	"fmt"
 	"os"
-	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // queryWord matches a word that nearly every query has.
 var queryWord = regexp.MustCompile(`(?i)\b(select|from)\b`)
 
-// IsQuery reports whether an argument is the text of a query, and not a path. The name of an existing
-// file is always a path. Any other argument is a query if it has a space, a quote or a parenthesis.
+// IsQuery reports whether an argument is the text of a query, and not a path. A URL or the name of an
+// existing file is always a path. Any other argument is a query if it has a space, a quote or a parenthesis.
 // The exception is a name such as "my job.yaml", which is more likely a missing file.
 func IsQuery(arg string) bool {
-	if !strings.ContainsAny(arg, " \t\n'(") {
+	if !strings.ContainsAny(arg, " \t\n'(") || location.IsURL(arg) {
 		return false
 	}
 	if _, err := os.Lstat(arg); err == nil {
@@ -30,7 +30,7 @@ func IsQuery(arg string) bool {
 // IsSQL reports whether an argument is a query, or the path of a file with a query.
 func IsSQL(arg string) bool { return IsQuery(arg) || isQueryFile(arg) }
 
-func isQueryFile(path string) bool { return strings.ToLower(filepath.Ext(path)) == ".sql" }
+func isQueryFile(path string) bool { return strings.ToLower(location.Ext(path)) == ".sql" }
 
 // Query is a query from the command line.
 type Query struct {

@@ -774,7 +774,9 @@ type Source struct {
 	IgnoreErrors bool `protobuf:"varint,31,opt,name=ignore_errors,json=ignoreErrors,proto3" json:"ignore_errors,omitempty"`
 	// The first stage's program runs once for each combination of one value from each list; at most
 	// 1 MiB of values in total. On the command line, each list follows `:::`.
-	Lists         []*ValueList `protobuf:"bytes,40,rep,name=lists,proto3" json:"lists,omitempty"`
+	Lists []*ValueList `protobuf:"bytes,40,rep,name=lists,proto3" json:"lists,omitempty"`
+	// Folders and patterns also include the names that begin with a dot or an underscore.
+	Hidden        bool `protobuf:"varint,90,opt,name=hidden,proto3" json:"hidden,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -940,6 +942,13 @@ func (x *Source) GetLists() []*ValueList {
 		return x.Lists
 	}
 	return nil
+}
+
+func (x *Source) GetHidden() bool {
+	if x != nil {
+		return x.Hidden
+	}
+	return false
 }
 
 // The values of one of a program's arguments.
@@ -2477,7 +2486,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05since\x18\x05 \x01(\tR\x05since\x12\x14\n" +
 	"\x05until\x18\x06 \x01(\tR\x05until\x12'\n" +
 	"\x06on_gap\x18\a \x01(\x0e2\x10.millrace.v1.GapR\x05onGap\x12\x1b\n" +
-	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xdd\x05\n" +
+	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xf5\x05\n" +
 	"\x06Source\x12\x14\n" +
 	"\x05files\x18\x01 \x03(\tR\x05files\x12\x14\n" +
 	"\x05stdin\x18\x02 \x01(\bR\x05stdin\x12\x18\n" +
@@ -2498,7 +2507,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\ball_text\x18\x14 \x01(\bR\aallText\x12\x1a\n" +
 	"\bfilename\x18\x1e \x01(\bR\bfilename\x12#\n" +
 	"\rignore_errors\x18\x1f \x01(\bR\fignoreErrors\x12,\n" +
-	"\x05lists\x18( \x03(\v2\x16.millrace.v1.ValueListR\x05listsB\x13\n" +
+	"\x05lists\x18( \x03(\v2\x16.millrace.v1.ValueListR\x05lists\x12\x16\n" +
+	"\x06hidden\x18Z \x01(\bR\x06hiddenB\x13\n" +
 	"\x11_max_record_bytesB\x14\n" +
 	"\x12_hive_partitioning\"#\n" +
 	"\tValueList\x12\x16\n" +

@@ -187,7 +187,7 @@ func (a *app) isInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo) b
 		return slices.ContainsFunc(s.GetFiles(), func(pattern string) bool {
 			// Expand each pattern separately, so that an invalid one doesn't hide the matches of the
 			// others. Errors are ignored here, because the job reports them when it starts.
-			found, _ := source.ListNames(ctx, &pb.Source{Folder: s.GetFolder(), Files: []string{pattern}}, source.Options{})
+			found, _ := source.ListNames(ctx, &pb.Source{Folder: s.GetFolder(), Files: []string{pattern}, Hidden: s.GetHidden()}, source.Options{})
 			return slices.ContainsFunc(found, func(f *pb.Fragment) bool { return isSameFile(f.GetPath(), file) })
 		})
 	}

@@ -31,7 +31,7 @@ const (
 // fingerprint describes the code and the input that a job's finished batches depend on.
 type fingerprint struct {
 	Code  map[string]string // the version of each file
-	Input string            // the hash of the files' names, sizes and times
+	Input string            // the hash of the files' names and versions
 }
 
 func fingerprintOf(ctx context.Context, spec *pb.JobSpec) fingerprint {
@@ -47,7 +47,7 @@ func fingerprintOf(ctx context.Context, spec *pb.JobSpec) fingerprint {
 	}
 	hash := sha256.New()
 	for _, file := range inputFiles(ctx, spec) {
-		fmt.Fprintln(hash, file.GetSizeBytes(), file.GetModifiedUnixNanos(), file.GetPath())
+		fmt.Fprintln(hash, source.VersionOf(file), file.GetPath())
 	}
 	f.Input = fmt.Sprintf("%x", hash.Sum(nil))
 	return f

@@ -92,6 +92,7 @@ func (f *Flags) source() {
 	f.text("record-start", "source.record_start", "regexp", "read records of several lines; each begins with a line that matches, such as '^>'")
 	f.csv()
 	f.text("types", "source.types", "'name TYPE, …'", "override the detected column types, such as 'zip VARCHAR'")
+	f.field("hidden", "source.hidden", "also read files and folders whose names begin with . or _")
 	f.field("all-text", "source.all_text", "read all columns as text (VARCHAR), except those in --types")
 	f.text("encoding", "source.encoding", "name", "the text encoding, such as latin-1 or utf-16 (default utf-8)")
 	f.field("hive-partitioning", "source.hive_partitioning", "read folder names such as country=AT as columns; =false turns this off")

@@ -13,6 +13,8 @@ type keyPattern struct {
 	folder string
 	// parts match the names below folder. Without parts, all files match.
 	parts []string
+	// withHidden is as in walker.
+	withHidden bool
 }
 
 // folderPattern returns the pattern of all files below a key.
@@ -79,7 +81,7 @@ func (p keyPattern) step(states []int, name string, isFolder bool) (next []int, 
 		switch {
 		case !isFolder && after < len(p.parts):
 		case part != "**" && !doublestar.MatchUnvalidated(part, name):
-		case hidden(name) && part[0] != name[0]:
+		case hidden(name) && part[0] != name[0] && !p.withHidden:
 			isHidden = true
 		case !slices.Contains(next, after):
 			next = append(next, after)

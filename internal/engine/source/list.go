@@ -96,7 +96,7 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 		return nil, err
 	}
 	var list []*pb.Fragment
-	w, named := &walker{ctx: ctx, roots: o.Roots, skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
+	w, named := &walker{ctx: ctx, roots: o.Roots, withHidden: src.GetHidden(), skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
 	add := func(path string, isFile bool, f *pb.Fragment) {
 		again, known := named[path]
 		if len(src.GetFiles()) > 1 { // one entry names no file twice
@@ -119,7 +119,7 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 			list, uploaded = append(list, uploaded[:n]...), uploaded[n:]
 		default:
 			paths, isFile, err := w.entry(entry, Below(src, entry))
-			if err != nil {
+			if o.unlessAwaited(err) != nil {
 				return nil, err
 			}
 			for _, path := range paths {
@@ -131,7 +131,7 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	if o.Note != nil {
 		w.noteSkipped(list, func(path string) string { return givenName(path, src.GetFiles()[0], folder) }, o.Note)
 	}
-	if len(list) > api.MaxFragments {
+	if len(list) > api.MaxFragments && !o.Growing {
 		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), api.MaxFragments)
 	}
 	if i := slices.IndexFunc(list, func(f *pb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 {

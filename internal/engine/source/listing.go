@@ -36,6 +36,9 @@ type listing struct {
 	count  *atomic.Int64 // of the objects of all entries
 	isFile bool          // the entry is an object itself
 
+	withHidden bool // as in walker
+	growing    bool // as in Options
+
 	lock    sync.Mutex
 	files   []*pb.Fragment
 	skipped map[string]bool // as in walker
@@ -55,6 +58,7 @@ func listURLs(ctx context.Context, src *pb.Source, o Options) ([]*listing, error
 			return nil
 		}
 		l := &listing{entry: location.Of(entries[i]), count: &count, skipped: map[string]bool{}, logs: map[string]bool{}}
+		l.withHidden, l.growing = src.GetHidden(), o.Growing
 		if l.bucket, _, err = o.Roots.Bucket(entries[i]); err == nil {
 			listings[i], err = l, l.find(ctx)
 		} else if !isOutside(err) {
@@ -63,7 +67,7 @@ func listURLs(ctx context.Context, src *pb.Source, o Options) ([]*listing, error
 		if isOutside(err) {
 			return outside(entries[i], err)
 		}
-		return err
+		return o.unlessAwaited(err)
 	})
 	if err != nil {
 		return nil, err
@@ -117,6 +121,7 @@ type keyRange struct{ prefix, after string }
 
 // list adds the objects that a pattern matches. Each round lists the folders that the last one has left.
 func (l *listing) list(ctx context.Context, p keyPattern) (err error) {
+	p.withHidden = l.withHidden
 	for ranges := []keyRange{{prefix: p.prefix()}}; len(ranges) > 0 && err == nil; {
 		left := make([][]keyRange, len(ranges))
 		err = Options{Threads: bucket.Requests}.each(ctx, len(ranges), func(i int) error {
@@ -198,7 +203,7 @@ func (l *listing) matches(p keyPattern, key string) bool {
 }
 
 func (l *listing) add(o bucket.Object) error {
-	if l.count.Add(1) > api.MaxFragments {
+	if l.count.Add(1) > api.MaxFragments && !l.growing {
 		return Problemf("%s: the source holds more than %d files: give them in several jobs", l.entry, api.MaxFragments)
 	}
 	path := l.entry.WithKey(o.Key)

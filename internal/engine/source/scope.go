@@ -17,11 +17,13 @@ type Scope struct {
 	paths    map[string]bool
 	patterns []string
 	keys     map[string][]keyPattern // by the URL of their bucket
+
+	withHidden bool // as in walker
 }
 
 // ScopeOf returns the scope of a source.
 func ScopeOf(src *pb.Source) (*Scope, error) {
-	s := &Scope{paths: map[string]bool{}, keys: map[string][]keyPattern{}}
+	s := &Scope{paths: map[string]bool{}, keys: map[string][]keyPattern{}, withHidden: src.GetHidden()}
 	for _, entry := range src.GetFiles() {
 		if location.IsURL(entry) {
 			s.addURL(location.Of(entry))
@@ -65,6 +67,7 @@ func (s *Scope) addURL(l location.Location) {
 func (s *Scope) Contains(path string) bool {
 	if l := location.Of(path); l.Scheme != "" {
 		return s.paths[path] || slices.ContainsFunc(s.keys[l.WithKey("")], func(p keyPattern) bool {
+			p.withHidden = s.withHidden
 			matches, _ := p.match(l.Key)
 			return matches && !strings.HasSuffix(path, "/")
 		})
@@ -73,10 +76,10 @@ func (s *Scope) Contains(path string) bool {
 		return false
 	}
 	matches := func(pattern string) bool {
-		return doublestar.MatchUnvalidated(pattern, path) && namesHidden(pattern, path)
+		return doublestar.MatchUnvalidated(pattern, path) && (s.withHidden || namesHidden(pattern, path))
 	}
 	for !s.paths[path] && !slices.ContainsFunc(s.patterns, matches) {
-		if path == filepath.Dir(path) || hidden(filepath.Base(path)) {
+		if path == filepath.Dir(path) || hidden(filepath.Base(path)) && !s.withHidden {
 			return false
 		}
 		path = filepath.Dir(path)

@@ -37,6 +37,8 @@ type Options struct {
 	Note func(sentence string)
 	// Threads may work at once; one for each core if 0.
 	Threads int
+	// Growing lets List return any number of files, also none for an entry. Its caller selects a job's files.
+	Growing bool
 	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.
 	AnyText bool
 	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.

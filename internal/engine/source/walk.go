@@ -19,7 +19,9 @@ import (
 type walker struct {
 	ctx   context.Context
 	roots *roots.Roots
-	files []string
+	// withHidden lets all wildcards match hidden names.
+	withHidden bool
+	files      []string
 	// links has an error for each link that leads out of the data roots. Any user can make such
 	// a link, so it must not fail the jobs of others.
 	links []error
@@ -118,7 +120,7 @@ func (w *walker) matchEntries(folder string, parts []string, here *trail) error 
 		case err != nil:
 			return err
 		case part != "**" && !doublestar.MatchUnvalidated(part, name):
-		case hidden(name) && part[0] != name[0]:
+		case hidden(name) && part[0] != name[0] && !w.withHidden:
 			if (len(rest) == 0 || e.IsDir()) && !isOurs(name) {
 				w.skipped[filepath.Join(folder, name)] = true
 			}

@@ -21,9 +21,6 @@ func (c *checker) partitionedOutputs(spec *pb.JobSpec) {
 	for _, other := range []presence{{"sink.files.single", files.GetSingle()}, {"sink.files.name", files.GetName() != ""}} {
 		c.exclusive("keep one, because each value gets its own file", other, presence{field, true})
 	}
-	if spec.GetFollow() != nil {
-		c.add(field, "can't be used with a stream", "a value's file is complete only when the input ends; leave it out")
-	}
 	for i, name := range columns {
 		switch {
 		case name == "":

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 )
 
 // A query gives the same result over a pipe that ends, a growing file, and fixed files.
@@ -237,4 +238,34 @@ func TestRunsReportLateRecords(t *testing.T) {
 	w.done(w.run(args...), "t,n\n2020-01-01 00:00:00,1\n")
 	w.write("b.json", record)
 	w.want(w.run(args...), 0, "", "1 late record was dropped")
+}
+
+// A program runs once for each file, and gets exactly the bytes that earlier runs have not had.
+func TestRunsGiveProgramsWholeFiles(t *testing.T) {
+	log := strings.Repeat("line\n", 2_000_000)
+	w := parallel(t, map[string]string{"in/a": "abc", "in/b": log + "unfin", "in/c": "\xff\xd8\xff\xe0\x00\n\x01"})
+	run := func() outcome {
+		return w.run("run", "-q", "--store", "store", "--until", "now", "--shell", "--command", "wc -c | tr -d ' '", "in/*")
+	}
+	w.want(run(), 0, "10000000\n", "left for a later run")
+	w.write("in/b", log+"unfinished\n")
+	for _, name := range []string{"in/a", "in/c"} {
+		if err := os.Chtimes(w.path(name), time.Time{}, time.Now().Add(-time.Hour)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	w.done(run(), "3\n11\n7\n")
+	w.done(run(), "")
+}
+
+// Each run adds a file to the partitions that it has rows for, and reports only its own files.
+func TestRunsWritePartitions(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{"a.csv": "k,n\na,1\nb,2\na,3\n"})
+	args := []string{"run", "--store", "store", "--until", "now", "--sql", "FROM input", "*.csv", "-o", "out", "--partition-by", "k"}
+	w.want(w.run(args...), 0, "", "wrote 2 files (10 B)")
+	w.want(w.run(args...), 0, "", "wrote 0 B")
+	w.write("b.csv", "k,n\nb,4\n")
+	w.want(w.run(args...), 0, "", "wrote 1 file (4 B)")
+	w.done(w.run("run", "-q", "SELECT k, n FROM input ORDER BY n", "out"), "k,n\na,1\nb,2\na,3\nb,4\n")
 }

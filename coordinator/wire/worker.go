@@ -237,6 +237,6 @@ func clipCounters(c *pb.Counters) {
 	}
 	*c = pb.Counters{
 		RecordsIn: max(c.RecordsIn, 0), BytesIn: max(c.BytesIn, 0), RecordsOut: max(c.RecordsOut, 0), BytesOut: max(c.BytesOut, 0),
-		RecordsSkipped: max(c.RecordsSkipped, 0), RecordsRepeated: max(c.RecordsRepeated, 0), Custom: custom,
+		RecordsSkipped: max(c.RecordsSkipped, 0), RecordsRepeated: max(c.RecordsRepeated, 0), FilesOut: max(c.FilesOut, 0), Custom: custom,
 	}
 }

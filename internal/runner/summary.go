@@ -21,6 +21,9 @@ func (r *run) summarize(job *pb.Job) {
 	r.summary.WallTime = durationpb.New(time.Since(r.started))
 	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {
 	case !isDone(job) || r.Explain:
+	case folder != "" && r.spec.GetFollow() != nil: // the folder also has the files of earlier runs
+		written := job.GetStats().GetCounters()
+		r.summary.Output = &pb.SavedOutput{Path: folder, Bytes: written.GetBytesOut(), Files: written.GetFilesOut()}
 	case folder != "":
 		r.summary.Output = &pb.SavedOutput{Path: folder, Bytes: job.GetStats().GetCounters().GetBytesOut(), Files: countResultFiles(folder)}
 	case r.Output != nil:

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink/postgres"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
@@ -67,7 +68,7 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 		}
 		return &sources.Backfill{Past: &sources.Files{Source: s, Roots: a.config.Roots, Ends: true}, Live: topics}, nil
 	case len(s.GetFiles()) > 0:
-		files := &sources.Files{Source: s, Roots: a.config.Roots, Ends: ends}
+		files := &sources.Files{Source: s, Roots: a.config.Roots, Ends: ends, Binary: source.TakesBytes(of)}
 		if c := a.config.Console; c != nil && c.Resumable {
 			files.Postponed = func(name, reason string) {
 				a.log.Warn(reason+", and is left for a later run", "file", name)

@@ -330,7 +330,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	}
 	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.repeated}
 	if job.GetStage().GetCut().GetSerial() {
-		outcome.Counters = &pb.Counters{RecordsOut: live.sinkRecords.Load(), BytesOut: live.sinkBytes.Load()}
+		outcome.Counters = &pb.Counters{RecordsOut: live.sinkRecords.Load(), BytesOut: live.sinkBytes.Load(), FilesOut: live.sinkFiles.Load()}
 	}
 	return ctx.Err()
 }

@@ -14,8 +14,8 @@ import (
 
 // Live is the progress of a running attempt. Its zero value is ready.
 type Live struct {
-	records, bytes         atomic.Int64
-	sinkRecords, sinkBytes atomic.Int64 // results that a stream delivered to its sink
+	records, bytes                    atomic.Int64
+	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
 
 	calls atomic.Pointer[processor.Calls] // nil unless the stage makes calls
 
@@ -39,9 +39,10 @@ func (l *Live) read(records, bytes int64) {
 	l.bytes.Add(bytes)
 }
 
-func (l *Live) delivered(records, bytes int64) {
-	l.sinkRecords.Add(records)
-	l.sinkBytes.Add(bytes)
+func (l *Live) delivered(c *pb.Counters) {
+	l.sinkRecords.Add(c.GetRecordsOut())
+	l.sinkBytes.Add(c.GetBytesOut())
+	l.sinkFiles.Add(c.GetFilesOut())
 }
 
 func (l *Live) setStatus(text string) {

@@ -22,8 +22,9 @@ func Add(sum, c *pb.Counters) *pb.Counters {
 	sum.RecordsIn, sum.BytesIn = sum.RecordsIn+c.RecordsIn, sum.BytesIn+c.BytesIn
 	sum.RecordsOut, sum.BytesOut = sum.RecordsOut+c.RecordsOut, sum.BytesOut+c.BytesOut
 	sum.RecordsSkipped, sum.RecordsRepeated = sum.RecordsSkipped+c.RecordsSkipped, sum.RecordsRepeated+c.RecordsRepeated
+	sum.FilesOut += c.FilesOut
 	AddCustom(sum, c.Custom)
-	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped|sum.RecordsRepeated == 0 && len(sum.Custom) == 0 {
+	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped|sum.RecordsRepeated|sum.FilesOut == 0 && len(sum.Custom) == 0 {
 		return nil
 	}
 	return sum

@@ -96,7 +96,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		plan.AddCustom(s.Counters, g.Sum.GetCustom())
 	}
 	c, last := s.Counters, written(j, stages)
-	c.RecordsOut, c.BytesOut = last.Sum.GetRecordsOut(), last.Sum.GetBytesOut()
+	c.RecordsOut, c.BytesOut, c.FilesOut = last.Sum.GetRecordsOut(), last.Sum.GetBytesOut(), last.Sum.GetFilesOut()
 	for _, g := range j.Scans() {
 		c.RecordsIn, c.BytesIn = c.RecordsIn+g.Sum.GetRecordsIn(), c.BytesIn+g.Sum.GetBytesIn()
 		s.BatchTime += g.Elapsed

@@ -43,7 +43,6 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--sql=x --output=o --partition-by=k --single a", "--single and --partition-by are given: keep one, because each value gets its own file"},
 		{"--sql=x --output=o --partition-by=k --output-name={stem} a", "--output-name and --partition-by are given: keep one, because each value gets its own file"},
 		{"--sql=x --output=o.csv --partition-by=k a", "--partition-by writes many files, so --output must be a folder, such as out/"},
-		{"--sql=x --output=o --partition-by=k --follow a", "--partition-by can't be used with a stream: a value's file is complete only when the input ends; leave it out"},
 		{"--sql=x --output=o --partition-by=k, a", "--partition-by has an empty name: list columns of the result"},
 		{"--sql=x --output=o --partition-by=k,K a", `--partition-by has "K" twice: list each column once`},
 		{"--sql=x --output=o --partition-by=a/b a", `--partition-by has "a/b": readers don't find that name in a folder's name; ` +

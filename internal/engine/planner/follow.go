@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
@@ -86,6 +87,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	}
 	stage := b.streamStage()
 	stage.Steps[0].GetStream().Start = start.Positions
+	stage.Steps[0].GetStream().WholeFiles = b.needsWholeFiles(of)
 	if !start.Since.IsZero() {
 		stage.Steps[0].GetStream().Since = new(start.Since.UnixMicro())
 	}
@@ -93,6 +95,12 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	p.plan.ResultColumns, p.plan.ResultFormat = b.flow.columns, resultFormat
 	p.plan.Fragments = []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: checkpoints, Records: -1}}
 	return nil
+}
+
+// needsWholeFiles applies the rule of settleCut to a stream, if its source is files that end.
+func (b *builder) needsWholeFiles(of *pb.Source) bool {
+	finite := b.spec.GetFollow().GetUntil() != "" && len(of.GetFiles()) > 0 && of.GetKafka() == nil
+	return finite && b.bounds == boundsMatter && b.cut().GetRule() == pb.CutRule_CUT_RULE_LATE
 }
 
 // noteUnfollowed counts the existing files that a stream skips. It skips the same files as any job, and
@@ -117,8 +125,13 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	}
 	want = b.resultFormat(b.spec.GetSink().GetFiles() != nil)
 	asItIs := want == b.flow.format && len(b.flow.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
-	if err == nil && !asItIs {
+	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()
+	needsColumns := len(partitionBy) > 0 || b.spec.GetSink().GetPostgres() != nil
+	if err == nil && (!asItIs || needsColumns) {
 		err = b.table(ctx, nil)
+	}
+	if err == nil && len(partitionBy) > 0 && len(b.flow.columns) > 0 {
+		_, err = sink.PartitionColumns(format.NamesOf(b.flow.columns), partitionBy)
 	}
 	return want, err
 }

@@ -217,8 +217,8 @@ type Attempt struct {
 	Log func(text []byte)
 	// Count adds to a custom counter.
 	Count func(name string, delta int64)
-	// Delivered counts the records and bytes that a stream has sent to its sink since the last call.
-	Delivered func(records, bytes int64)
+	// Delivered counts the records, bytes and files that a stream has sent to its sink since the last call.
+	Delivered func(*pb.Counters)
 	// Last reports that the input of a serial stage has ended, so no batch follows.
 	Last func()
 	// Reads are the outputs of earlier stages, in the order of StagePlan.reads.

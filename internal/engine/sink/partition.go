@@ -65,14 +65,29 @@ type partitioner struct {
 
 // write divides a record batch among files.
 func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error {
+	return eachRun(batch, p.step.GetPartitionBy(), func(folder []byte, stored arrow.RecordBatch, from, to int) error {
+		if !bytes.Equal(folder, p.folder) {
+			if err := p.beginFile(ctx, folder, stored.Schema()); err != nil {
+				return err
+			}
+		}
+		rows := stored.NewSlice(int64(from), int64(to))
+		defer rows.Release()
+		return p.encoder.Write(rows)
+	})
+}
+
+// eachRun calls take for each run [from, to) of rows that belong in one folder. Stored is the batch without its
+// partition columns. The folder ends in a slash, and is valid only during the call.
+func eachRun(batch arrow.RecordBatch, partitionBy []string, take func(folder []byte, stored arrow.RecordBatch, from, to int) error) error {
 	names := format.Distinct(batch.Schema())
-	keys, err := PartitionColumns(names, p.step.GetPartitionBy())
-	if err != nil {
+	keys, err := PartitionColumns(names, partitionBy)
+	if err != nil || batch.NumRows() == 0 {
 		return err
 	}
 	stored, texts := without(batch, keys), format.ValueTexts(batch)
 	defer stored.Release()
-	var folder, value []byte
+	var current, folder, value []byte
 	from := 0
 	for row := range int(batch.NumRows()) {
 		folder = folder[:0]
@@ -81,18 +96,18 @@ func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error 
 			value, null = texts(value[:0], row, k)
 			folder = append(appendFolder(folder, names[k], value, null), '/')
 		}
-		if bytes.Equal(folder, p.folder) {
+		if bytes.Equal(folder, current) {
 			continue
 		}
-		if err := p.writeRows(stored, from, row); err != nil {
+		if err = checkFolder(folder); err == nil && row > 0 {
+			err = take(current, stored, from, row)
+		}
+		if err != nil {
 			return err
 		}
-		if err := p.beginFile(ctx, folder, stored.Schema()); err != nil {
-			return err
-		}
-		from = row
+		current, folder, from = folder, current, row
 	}
-	return p.writeRows(stored, from, int(batch.NumRows()))
+	return take(current, stored, from, int(batch.NumRows()))
 }
 
 // without returns a batch without some of its columns, whose types its schema records. The caller releases it.
@@ -109,24 +124,19 @@ func without(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
 	return array.NewRecordBatch(arrow.NewSchema(fields, format.FolderMetadata(folders)), columns, batch.NumRows())
 }
 
-// writeRows adds the rows [from, to) to the current file.
-func (p *partitioner) writeRows(batch arrow.RecordBatch, from, to int) error {
-	if from == to {
-		return nil
-	}
-	rows := batch.NewSlice(int64(from), int64(to))
-	defer rows.Release()
-	return p.encoder.Write(rows)
-}
-
-// beginFile ends the current file, and begins the file of another folder.
-func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arrow.Schema) (err error) {
+// checkFolder fails if a part of a partition's folder is too long for a file system.
+func checkFolder(folder []byte) error {
 	for name := range bytes.SplitSeq(folder, []byte("/")) {
 		if len(name) > maxNameBytes {
 			return processor.Fatal("the folder %.60s… would have a name of %d bytes, and at most %d are possible: shorten the values of "+
 				"the job's sink.files.partition_by, for example with left() or md5()", name, len(name), maxNameBytes)
 		}
 	}
+	return nil
+}
+
+// beginFile ends the current file, and begins the file of another folder.
+func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arrow.Schema) (err error) {
 	if err := p.endFile(); err != nil {
 		return err
 	}

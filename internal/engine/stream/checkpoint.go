@@ -42,6 +42,8 @@ type progress struct {
 	Clock *clock.Clock `json:",omitempty"`
 	// Tables describe the snapshots that a checkpoint holds. Marks omit them.
 	Tables map[string]*snapshot `json:",omitempty"`
+	// PendingRows is how many of a checkpoint's first rows belong to pending groups.
+	PendingRows int64 `json:",omitempty"`
 	// Ended is a time: the windows that start before it are closed.
 	Ended clock.Micros
 	// Since is the time before which windows are left out.
@@ -110,6 +112,7 @@ func (l *lease) catchUp() error {
 		l.Epoch = e.Epoch
 	}
 	l.progress, l.ends, l.since = l.ahead.progress, l.ahead.Ends, l.ahead.After
+	l.kept.pending = l.kept.pending && l.ahead.Pending
 	l.ahead = nil
 	return nil
 }
@@ -227,7 +230,11 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 		if err != nil {
 			return fmt.Errorf("read a checkpoint: %w", err)
 		}
-		if err := k.kept.add(ctx, []arrow.RecordBatch{batch}); err != nil {
+		add := k.kept.addWritten
+		if k.kept.rows < from.head.PendingRows {
+			add = k.kept.add
+		}
+		if err := add(ctx, []arrow.RecordBatch{batch}); err != nil {
 			return err
 		}
 	}
@@ -262,6 +269,9 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	err := k.flush(ctx)
 	if k.webhook != nil && err == nil {
 		k.Sink, err = k.webhook.Remember()
+	}
+	if err == nil {
+		k.PendingRows, err = k.kept.pendingRows(ctx)
 	}
 	if err != nil {
 		return err

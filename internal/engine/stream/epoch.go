@@ -38,7 +38,11 @@ func (l *lease) newEpoch() *epoch { return &epoch{lease: l, high: map[string]clo
 
 // consume processes pieces, and advances the positions and the clock.
 func (e *epoch) consume(pieces []sources.Piece) error {
-	if err := e.process(pieces); err != nil {
+	process := e.process
+	if e.plan.GetWholeFiles() {
+		process = e.processFiles
+	}
+	if err := process(pieces); err != nil {
 		return err
 	}
 	e.pass(pieces)
@@ -56,24 +60,32 @@ func (e *epoch) count() {
 	}
 }
 
-// process runs the steps over pieces. It finds a record that breaks them by bisection, and sets it
-// aside.
-func (e *epoch) process(pieces []sources.Piece) error {
+// try runs the steps over pieces. It keeps their output and counts only if they pass.
+func (e *epoch) try(pieces []sources.Piece) (passed bool, err error) {
 	attempt := *e.a
 	part := (&lease{keeper: e.keeper, ctx: e.ctx, a: &attempt}).newEpoch()
 	attempt.Read = func(records, bytes int64) { part.records, part.bytes = part.records+records, part.bytes+bytes }
 	var bad []*processor.BadRecord
 	attempt.Skip = func(record *processor.BadRecord) error { bad = append(bad, record); return nil }
-	err := part.run(pieces)
-	if err == nil {
+	if err = part.run(pieces); err == nil {
 		e.add(part)
 		e.worked = true
 		for _, record := range bad {
 			err = errors.Join(err, e.a.Skip(record))
 		}
-		return err
+		return true, err
 	}
 	part.made.Release()
+	return false, err
+}
+
+// process runs the steps over pieces. It finds a record that breaks them by bisection, and sets it
+// aside.
+func (e *epoch) process(pieces []sources.Piece) error {
+	passed, err := e.try(pieces)
+	if passed {
+		return err
+	}
 	failure, isData := breaks(err, e.a.Number > 1 || e.job.GetSpec().GetSource().GetStdin())
 	if !isData || !e.a.MaySkip || e.ctx.Err() != nil || !e.worked && e.broken == allAlike || len(pieces) == 1 && len(pieces[0].Text) == 0 {
 		return err
@@ -150,7 +162,7 @@ func (e *epoch) run(pieces []sources.Piece) (err error) {
 	if e.plan.GetWindow() != nil {
 		err = e.timed(pieces)
 	} else {
-		err = chain.Run(e.ctx, e.a, e.rows, e.input(pieces), &e.made)
+		err = chain.Run(e.ctx, e.a, e.rows, e.input(pieces), e.bounded(&e.made))
 	}
 	if err != nil || len(e.partial) == 0 {
 		return err
@@ -175,7 +187,7 @@ func (e *epoch) timed(pieces []sources.Piece) error {
 	}
 	for _, pieces := range fragments {
 		var made streaming.Results
-		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), &made); err != nil {
+		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), e.bounded(&made)); err != nil {
 			made.Release()
 			return err
 		}
@@ -241,6 +253,10 @@ func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordB
 func (e *epoch) input(pieces []sources.Piece) processor.Input {
 	in := e.text
 	for _, p := range pieces {
+		if p.File != nil {
+			in.Parts = append(in.Parts, e.filePart(p))
+			continue
+		}
 		in.Parts = append(in.Parts, processor.Part{
 			Name: p.Name, Given: p.Name, Offset: p.From, Bytes: int64(len(p.Text)), Fields: p.Columns,
 			Open: func(context.Context) (io.ReadCloser, error) {
@@ -330,8 +346,8 @@ func (l *lease) keep(rows []arrow.RecordBatch) error {
 	if err := l.kept.settle(l.ctx); err != nil {
 		return err
 	}
-	if l.plan.GetChanges() {
-		if err := l.finalize(l.kept.changed(l.ctx)); err != nil {
+	if !l.defers() {
+		if err := l.finalizePending(); err != nil {
 			return err
 		}
 	}
@@ -413,7 +429,7 @@ func (l *lease) endBefore(start int64, idle bool) error {
 	if !found {
 		return nil
 	}
-	if !l.plan.GetChanges() {
+	if !l.plan.GetChanges() || l.kept.pending {
 		if err := l.finalize(l.kept.windows(l.ctx, start)); err != nil {
 			return err
 		}

@@ -103,7 +103,7 @@ func (k *keeper) read(input sources.Source) (err error) {
 	if k.dialect, err = format.DialectOf(k.text); err != nil {
 		return err
 	}
-	text := sources.Text{Dialect: *k.dialect}
+	text := sources.Text{Dialect: *k.dialect, WholeFiles: k.plan.GetWholeFiles()}
 	if text.Header {
 		text.Columns = format.NamesOf(k.job.GetPlan().GetColumns())
 	}
@@ -170,7 +170,11 @@ func (l *lease) run(out io.Writer) (ended bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	return ended, l.save(l.ctx, out)
+	err = l.save(l.ctx, out)
+	if files, is := l.sink.(*streaming.Files); is {
+		l.a.Delivered(files.Written())
+	}
+	return ended, err
 }
 
 // gathers reports whether results wait for the next checkpoint, because each commit makes a file.
@@ -316,6 +320,9 @@ func (l *lease) closeWindows() error {
 // the input only counts as idle: windows that were open when the reading began stay open, because
 // their last records may be unread.
 func (l *lease) finish() error {
+	if err := l.commitPending(); err != nil {
+		return err
+	}
 	windowed := l.plan.GetWindow() != nil
 	if windowed && l.resumable {
 		l.clock.Update(nil, l.began)
@@ -365,11 +372,12 @@ func (l *lease) commit() (err error) {
 		if l.waiting.Take(&l.results); l.waiting.Size() >= fileBytes {
 			err = l.flush(l.ctx)
 		}
+		size = 0 // the sink counts the bytes of its files
 	case !l.results.Empty() || !l.results.Ended.IsZero():
 		err = l.write(l.ctx, &l.results)
 	}
 	if err == nil {
-		l.a.Delivered(count, size)
+		l.a.Delivered(&pb.Counters{RecordsOut: count, BytesOut: size})
 	}
 	return err
 }

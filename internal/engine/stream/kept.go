@@ -8,7 +8,6 @@ import (
 	"io"
 	"path/filepath"
 	"strconv"
-	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
@@ -25,6 +24,9 @@ type kept struct {
 	plan    *pb.StreamStep
 	rows    int64 // in the table
 	settled int64 // rows when the table was last replaced
+	// pending means that a stream of changes has groups whose last change is not written yet. The table
+	// `touched` has their keys.
+	pending bool
 }
 
 // newKept opens a DuckDB instance for the table.
@@ -51,8 +53,28 @@ func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept,
 
 func (k *kept) close() error { return k.db.Close() }
 
-// add adds rows. For a stream of changes, they stay in the table `fresh` until the next call.
+// add adds rows. In a stream of changes, their groups become pending.
 func (k *kept) add(ctx context.Context, batches []arrow.RecordBatch) error {
+	before := k.rows
+	if err := k.addWritten(ctx, batches); err != nil || !k.plan.GetChanges() || k.rows == before {
+		return err
+	}
+	if err := k.beginPending(ctx); err != nil || len(k.keys()) == 0 {
+		return err
+	}
+	return k.insert(ctx, "touched", k.keys(), batches)
+}
+
+// addWritten adds rows without making their groups pending.
+func (k *kept) addWritten(ctx context.Context, batches []arrow.RecordBatch) error {
+	for _, batch := range batches {
+		k.rows += batch.NumRows()
+	}
+	return k.insert(ctx, "kept", k.plan.GetKept(), batches)
+}
+
+// insert appends some columns of batches to a table, and casts them.
+func (k *kept) insert(ctx context.Context, table string, columns []*pb.Column, batches []arrow.RecordBatch) error {
 	stream, err := duckdb.NewStream(ctx, records(batches))
 	if err != nil {
 		return err
@@ -64,16 +86,7 @@ func (k *kept) add(ctx context.Context, batches []arrow.RecordBatch) error {
 	if err := k.db.Attach(stream); err != nil {
 		return err
 	}
-	from := fmt.Sprintf("SELECT %s FROM %s()", duckdb.NameList(k.plan.GetKept()), duckdb.StreamFunction) // INSERT casts the columns
-	if !k.plan.GetChanges() {
-		err = k.db.Exec(ctx, "INSERT INTO kept "+from)
-	} else {
-		err = k.db.Exec(ctx, "CREATE OR REPLACE TEMP TABLE fresh ("+duckdb.ColumnList(k.plan.GetKept())+"); INSERT INTO fresh "+from+"; INSERT INTO kept FROM fresh")
-	}
-	for _, batch := range batches {
-		k.rows += batch.NumRows()
-	}
-	return err
+	return k.db.Exec(ctx, fmt.Sprintf("INSERT INTO %s SELECT %s FROM %s()", table, duckdb.NameList(columns), duckdb.StreamFunction))
 }
 
 // records returns batches as a stream. The caller still owns them.
@@ -93,6 +106,11 @@ func (k *kept) settle(ctx context.Context) error {
 	combine := k.plan.GetCombine().GetSql().GetQuery()
 	if combine == "" || k.rows < 2*k.settled+few {
 		return nil
+	}
+	if k.pending && len(k.keys()) > 0 {
+		if err := k.db.Exec(ctx, "CREATE OR REPLACE TEMP TABLE touched AS SELECT DISTINCT * FROM touched"); err != nil {
+			return err
+		}
 	}
 	return k.replace(ctx, combine)
 }
@@ -124,9 +142,14 @@ func (k *kept) start(ctx context.Context, extreme string, before int64) (start i
 	return k.number(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, k.plan.GetWindow().GetStart(), before))
 }
 
-// windows streams the rows of the windows that start before a time.
+// windows streams the rows of the windows that start before a time. If groups are pending, it leaves out
+// the others.
 func (k *kept) windows(ctx context.Context, before int64) processor.Records {
-	return k.query(ctx, fmt.Sprintf("FROM kept WHERE %s < %d", k.plan.GetWindow().GetStart(), before))
+	from := "FROM kept"
+	if k.pending {
+		from = k.from(ofPending)
+	}
+	return k.query(ctx, fmt.Sprintf("FROM (%s) WHERE %s < %d", from, k.plan.GetWindow().GetStart(), before))
 }
 
 // drop removes the windows that start before a time.
@@ -137,18 +160,6 @@ func (k *kept) drop(ctx context.Context, before int64) error {
 // all streams the whole table.
 func (k *kept) all(ctx context.Context) processor.Records {
 	return k.query(ctx, "FROM kept")
-}
-
-// changed streams the rows of the groups that the last add has changed.
-func (k *kept) changed(ctx context.Context) processor.Records {
-	var same []string
-	for _, c := range k.plan.GetKept()[:k.plan.GetKeys()] {
-		same = append(same, fmt.Sprintf("kept.%s IS NOT DISTINCT FROM fresh.%[1]s", duckdb.QuoteName(c.GetName())))
-	}
-	if len(same) == 0 {
-		return k.all(ctx)
-	}
-	return k.query(ctx, "SELECT kept.* FROM kept SEMI JOIN fresh ON "+strings.Join(same, " AND "))
 }
 
 // query streams an answer, so that spilled rows are never all in memory. The first batch is
@@ -169,15 +180,20 @@ func (k *kept) query(ctx context.Context, query string) processor.Records {
 	}
 }
 
-// write writes the table as an Arrow stream.
+// write writes the table as an Arrow stream. The rows of pending groups come first, in batches of their own.
 func (k *kept) write(ctx context.Context, to io.Writer) error {
-	w := ipc.NewWriter(to)
-	for batch, err := range k.all(ctx) {
-		if err == nil {
-			err = w.Write(batch)
-		}
-		if err != nil {
-			return err
+	w, queries := ipc.NewWriter(to), []string{"FROM kept"}
+	if k.pending {
+		queries = []string{k.from(ofPending), k.from(ofWritten)}
+	}
+	for _, query := range queries {
+		for batch, err := range k.query(ctx, query) {
+			if err == nil {
+				err = w.Write(batch)
+			}
+			if err != nil {
+				return err
+			}
 		}
 	}
 	return w.Close()

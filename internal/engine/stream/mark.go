@@ -33,11 +33,13 @@ type mark struct {
 	// Ends lists all ends after the epoch After.
 	Ends  []end
 	After uint64
+	// Pending means that the results lack the last change of some groups.
+	Pending bool `json:",omitempty"`
 }
 
 // marked encodes the mark for the next commit.
 func (k *keeper) marked() ([]byte, error) {
-	m := mark{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since}
+	m := mark{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since, Pending: k.kept != nil && k.kept.pending}
 	m.Name, m.Clock, m.Missing, m.Fingerprints, m.Tables, m.Sink = "", nil, nil, nil, nil, nil
 	return k.marks.encode(m)
 }

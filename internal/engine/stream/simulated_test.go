@@ -227,7 +227,7 @@ func (s *simulation) told() error {
 
 func attempt(position int64, number uint32) *processor.Attempt {
 	return &processor.Attempt{
-		JobID: "job", Position: position, Number: number, Threads: 1, MemoryBytes: 256 << 20, Read: func(int64, int64) {}, Delivered: func(int64, int64) {},
+		JobID: "job", Position: position, Number: number, Threads: 1, MemoryBytes: 256 << 20, Read: func(int64, int64) {}, Delivered: func(*pb.Counters) {},
 		Status: func(string) {}, Last: func() {}, Count: func(string, int64) {}, Skip: func(*processor.BadRecord) error { return nil },
 	}
 }

@@ -76,7 +76,7 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 		k.progress = next
 		return nil
 	}
-	k.ahead = &mark{progress: next, Ends: []end{to}, After: k.Epoch}
+	k.ahead = &mark{progress: next, Ends: []end{to}, After: k.Epoch, Pending: m.Pending}
 	return nil
 }
 
@@ -85,12 +85,16 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 func (l *lease) takeOver() error {
 	before := l.Spec
 	l.Spec = l.specDigest()
-	if l.Alone || l.job.GetWriter() == "" {
+	if !l.Alone && l.job.GetWriter() != "" {
+		l.Alone = true
+		if l.plan.GetChanges() && l.Spec != before {
+			if err := l.kept.touchAll(l.ctx); err != nil {
+				return err
+			}
+		}
+	}
+	if l.defers() {
 		return nil
 	}
-	l.Alone = true
-	if !l.plan.GetChanges() || l.Spec == before {
-		return nil
-	}
-	return l.commitAll()
+	return l.commitPending()
 }

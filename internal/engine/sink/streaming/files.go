@@ -16,13 +16,16 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/apache/arrow-go/v18/arrow"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// Files writes one file into a folder for each Commit. The file is staged in a hidden folder,
-// committed by a note, and then moved into place. Every access goes through the data roots.
+// Files writes one file into a folder for each Commit, or one for each partition. The files are staged in a
+// hidden folder, committed by one note, and then moved into place. Every access goes through the data roots.
 type Files struct {
 	Roots  *roots.Roots
 	To     *pb.FileSink
@@ -31,15 +34,19 @@ type Files struct {
 	Job string
 
 	scratch string // the folder for this writer's unfinished files
-	last    int    // the number of the last committed file
-	file    string // its name
+	last    int    // the number of the last commit
+	noted   note   // its note
+
+	files, bytes int64 // see Written
 }
 
-// note commits a file. Mark and Base are the two parts of the file's mark.
+// note commits files. Mark and Base are the two parts of their mark.
 type note struct {
 	File string
-	Mark json.RawMessage
-	Base json.RawMessage `json:",omitempty"`
+	// Folders has the subfolder of each file, if the output is partitioned.
+	Folders []string `json:",omitempty"`
+	Mark    json.RawMessage
+	Base    json.RawMessage `json:",omitempty"`
 }
 
 // maxNoteBytes limits what is read of a note, which other jobs' programs could have replaced.
@@ -53,7 +60,7 @@ func (f *Files) hidden(name string) string {
 func (f *Files) notePath(n int) string { return f.hidden(fmt.Sprintf("notes/%08d", n)) }
 
 // Begin fences earlier writers by removing their scratch folders, through which they write
-// every file. Then it moves the last committed file into place.
+// every file. Then it moves the last commit's files into place, and removes uncommitted ones.
 func (f *Files) Begin(ctx context.Context) ([]byte, error) {
 	all, own := f.hidden(".aside"), rand.Text()
 	f.scratch = filepath.Join(all, own)
@@ -70,13 +77,27 @@ func (f *Files) Begin(ctx context.Context) ([]byte, error) {
 		return nil, err
 	}
 	mark, err := f.Last(ctx)
-	if err != nil || f.last == 0 {
+	if err == nil && f.last > 0 {
+		err = f.place()
+	}
+	if err != nil {
 		return nil, err
 	}
-	return mark, f.place(f.file)
+	return mark, f.removeStaged()
 }
 
-// Last returns the mark of the last committed file.
+// removeStaged moves uncommitted files into the scratch folder, which a fenced writer can't do.
+func (f *Files) removeStaged() error {
+	entries, err := f.Roots.ReadDir(f.hidden(""))
+	for _, entry := range entries {
+		if strings.HasPrefix(entry.Name(), f.stem(f.last+1)) {
+			err = cmp.Or(err, f.Roots.Rename(f.hidden(entry.Name()), filepath.Join(f.scratch, "removed")))
+		}
+	}
+	return err
+}
+
+// Last returns the mark of the last commit.
 func (f *Files) Last(context.Context) ([]byte, error) {
 	if err := f.Roots.MkdirAll(f.hidden("notes")); err != nil {
 		return nil, processor.Unable("%v", err)
@@ -102,7 +123,10 @@ func (f *Files) Last(context.Context) ([]byte, error) {
 	if len(last.Mark) == 0 || !f.isPart(last.File, f.last) { // the mark has its own checksum
 		return nil, fmt.Errorf("%s is damaged: it lacks its mark or its file's name", f.notePath(f.last))
 	}
-	f.file = last.File
+	if slices.ContainsFunc(last.Folders, func(folder string) bool { return !filepath.IsLocal(folder) }) {
+		return nil, fmt.Errorf("%s is damaged: it names a folder outside the output", f.notePath(f.last))
+	}
+	f.noted = last
 	return JoinMark(last.Mark, last.Base), nil
 }
 
@@ -115,37 +139,109 @@ func (f *Files) isPart(name string, n int) bool {
 	return ok && (extension == "" || slices.Contains(slices.Collect(maps.Values(extensions)), extension))
 }
 
-// place moves the last committed file to where readers see it. It was staged without its extension, so that
-// a pattern such as out/**/*.parquet finds no uncommitted file.
-func (f *Files) place(name string) error {
-	err := f.Roots.Rename(f.hidden(f.stem(f.last)), filepath.Join(f.To.GetFolder(), name))
-	if errors.Is(err, os.ErrNotExist) {
-		return nil // it was moved before
+// partitionStem returns the name of partition i of commit n. The names differ, because a file system that ignores
+// case may join two partitions' folders.
+func (f *Files) partitionStem(n, i int) string { return fmt.Sprintf("%s-%d", f.stem(n), i) }
+
+// place moves the last commit's files to where readers see them.
+func (f *Files) place() error {
+	if len(f.noted.Folders) == 0 {
+		return f.move(f.stem(f.last), "")
 	}
-	return err
+	for i, folder := range f.noted.Folders {
+		if err := f.move(f.partitionStem(f.last, i), folder); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
-// Commit writes a file.
-func (f *Files) Commit(_ context.Context, r *Results, mark []byte) error {
-	n := f.last + 1
-	name := f.stem(n) + extensions[f.Format]
-	content := bytes.NewBuffer(r.Text) // results are text or records
-	if err := encode(content, f.Format, true, r.Records...); err != nil {
+// move moves a staged file into a subfolder. It was staged without its extension, so that a pattern such as
+// out/**/*.parquet finds no uncommitted file.
+func (f *Files) move(stem, subfolder string) error {
+	if _, err := f.Roots.Lstat(f.hidden(stem)); errors.Is(err, os.ErrNotExist) {
+		return nil // it was moved before
+	}
+	folder := filepath.Join(f.To.GetFolder(), subfolder)
+	if err := f.Roots.MkdirAll(folder); err != nil {
 		return err
 	}
-	head, base := SplitMark(mark)
-	text, err := json.Marshal(note{name, head, base})
-	if err == nil {
-		err = f.write(f.hidden(f.stem(n)), content)
+	return f.Roots.Rename(f.hidden(stem), filepath.Join(folder, stem+strings.TrimPrefix(f.noted.File, f.stem(f.last))))
+}
+
+// Commit writes the files.
+func (f *Files) Commit(_ context.Context, r *Results, mark []byte) (err error) {
+	n := f.last + 1
+	next := note{File: f.stem(n) + extensions[f.Format]}
+	next.Mark, next.Base = SplitMark(mark)
+	if len(f.To.GetPartitionBy()) == 0 {
+		err = f.stage(f.stem(n), r)
+	} else {
+		next.Folders, err = f.stagePartitions(n, r)
 	}
+	if err != nil {
+		return err
+	}
+	text, err := json.Marshal(next)
 	if err == nil {
 		err = f.write(f.notePath(n), bytes.NewReader(text))
 	}
 	if err != nil {
-		return fmt.Errorf("write %s: %w", name, err)
+		return fmt.Errorf("commit %s: %w", next.File, err)
 	}
-	f.last = n
-	return cmp.Or(f.place(name), f.Roots.RemoveAll(f.notePath(n-1)))
+	f.last, f.noted = n, next
+	return cmp.Or(f.place(), f.Roots.RemoveAll(f.notePath(n-1)))
+}
+
+// maxPartitions is the most files of one commit.
+const maxPartitions = 10_000
+
+// stagePartitions stages a file for each partition of commit n, and returns their folders.
+func (f *Files) stagePartitions(n int, r *Results) ([]string, error) {
+	if len(r.Text) > 0 {
+		return nil, processor.Fatal("the job's sink.files.partition_by needs columns, but the last stage writes text: declare its columns")
+	}
+	partitions := map[string][]arrow.RecordBatch{}
+	defer func() {
+		for _, batches := range partitions {
+			(&Results{Records: batches}).Release()
+		}
+	}()
+	for _, batch := range r.Records {
+		if err := sink.Partition(batch, f.To.GetPartitionBy(), partitions); err != nil {
+			return nil, err
+		}
+		if len(partitions) > maxPartitions {
+			return nil, processor.Fatal("the job's sink.files.partition_by would make more than %d files at once: use columns with fewer values", maxPartitions)
+		}
+	}
+	folders := slices.Sorted(maps.Keys(partitions))
+	for i, folder := range folders {
+		if err := f.stage(f.partitionStem(n, i), &Results{Records: partitions[folder]}); err != nil {
+			return nil, err
+		}
+	}
+	return folders, nil
+}
+
+// stage writes a file into the hidden folder.
+func (f *Files) stage(stem string, r *Results) error {
+	content := bytes.NewBuffer(r.Text) // results are text or records
+	if err := encode(content, f.Format, true, r.Records...); err != nil {
+		return err
+	}
+	f.files, f.bytes = f.files+1, f.bytes+int64(content.Len())
+	if err := f.write(f.hidden(stem), content); err != nil {
+		return fmt.Errorf("write %s: %w", stem, err)
+	}
+	return nil
+}
+
+// Written returns the number and size of the files since the last call.
+func (f *Files) Written() *pb.Counters {
+	written := &pb.Counters{FilesOut: f.files, BytesOut: f.bytes}
+	f.files, f.bytes = 0, 0
+	return written
 }
 
 // write makes a file atomically and durably. It fails once another writer has begun.

@@ -8,6 +8,9 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
 	"golang.org/x/sys/unix"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -83,5 +86,47 @@ func TestFilesFenceOldWriters(t *testing.T) {
 	check(t, next.Commit(t.Context(), texts("b"), []byte("2")))
 	if old.Commit(t.Context(), texts("stale"), []byte("1")) == nil {
 		t.Error("the old writer could commit")
+	}
+}
+
+// A commit of three partitions stops at each of its steps, because a file or folder is in the way. The next writer
+// repeats it only if the mark is missing.
+func TestPartitionsAreWrittenOnce(t *testing.T) {
+	schema := arrow.NewSchema([]arrow.Field{{Name: "k", Type: arrow.BinaryTypes.String}, {Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
+	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"k":"a","n":1},{"k":"b/","n":2},{"k":"a","n":3},{"k":"c","n":4}]`))
+	check(t, err)
+	results := &Results{Records: []arrow.RecordBatch{batch}}
+	for _, obstacle := range []string{"_progress-j/part-j-00000001-1/x", "_progress-j/notes/00000001/x", "k=a", "k=b%2F", "k=c"} {
+		out := t.TempDir()
+		begin := func() (*Files, []byte) {
+			f := &Files{To: &pb.FileSink{Folder: out, PartitionBy: []string{"k"}}, Format: pb.Format_FORMAT_CSV, Job: "j"}
+			mark, err := f.Begin(t.Context())
+			check(t, err)
+			return f, mark
+		}
+		first, _ := begin()
+		path := filepath.Join(out, obstacle)
+		check(t, os.MkdirAll(filepath.Dir(path), 0o755))
+		check(t, os.WriteFile(path, nil, 0o644))
+		if first.Commit(t.Context(), results, []byte("1")) == nil {
+			t.Fatalf("%s did not stop the commit", obstacle)
+		}
+		check(t, os.RemoveAll(strings.TrimSuffix(path, "/x")))
+		if next, mark := begin(); mark == nil {
+			if left, _ := filepath.Glob(out + "/*/part-*"); len(left) > 0 {
+				t.Errorf("%s: uncommitted files: %v", obstacle, left)
+			}
+			check(t, next.Commit(t.Context(), results, []byte("1")))
+		}
+		got := ""
+		paths, _ := filepath.Glob(out + "/*/part-*")
+		for _, path := range paths {
+			text, err := os.ReadFile(path)
+			check(t, err)
+			got += filepath.Base(filepath.Dir(path)) + " " + string(text)
+		}
+		if want := "k=a n\n1\n3\nk=b%2F n\n2\nk=c n\n4\n"; got != want {
+			t.Errorf("%s: got %q, want %q", obstacle, got, want)
+		}
 	}
 }

@@ -23,10 +23,20 @@ type Piece struct {
 	Columns []string
 	// Text of the records, each ended by a newline.
 	Text []byte
+	// File replaces Text in a piece that may be too large for memory.
+	File *File
 	// Ends are the ends of its messages, if positions don't count bytes.
 	Ends []End
 	// Came is when the first of them was produced, as far as that is known.
 	Came time.Time
+}
+
+// size returns the number of bytes.
+func (p *Piece) size() int64 {
+	if p.File != nil {
+		return p.To - p.From
+	}
+	return int64(len(p.Text))
 }
 
 // End is the end of a message, which may have several lines.
@@ -59,6 +69,11 @@ func (p Piece) Cut(n int) (head, tail Piece) {
 
 // until splits a piece at a position.
 func (p Piece) until(at int64) (head, tail Piece) {
+	if p.File != nil {
+		head, tail = p, p
+		head.To, tail.From = at, at
+		return head, tail
+	}
 	if p.Ends == nil {
 		return p.Cut(int(at - p.From))
 	}
@@ -147,7 +162,7 @@ func (b *Buffer) Put(ctx context.Context, p Piece) error {
 func (b *Buffer) put(p Piece) bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if b.bytes > 0 && b.bytes+int64(len(p.Text)) > b.Most && !b.starved {
+	if b.bytes > 0 && b.bytes+p.size() > b.Most && !b.starved {
 		return false
 	}
 	if b.starved {
@@ -155,7 +170,7 @@ func (b *Buffer) put(p Piece) bool {
 		signal(b.news)
 	}
 	b.fragments[p.Fragment] = time.Time{}
-	b.bytes += int64(len(p.Text))
+	b.bytes += p.size()
 	if n := len(b.pieces); n > 0 && b.pieces[n-1].joins(&p) {
 		b.pieces[n-1].extend(p)
 		return true
@@ -290,7 +305,7 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 	var taken, left []Piece
 	size := int64(0)
 	for i, p := range b.pieces {
-		if len(taken) > 0 && size+int64(len(p.Text)) > most || p.Came.After(before) {
+		if len(taken) > 0 && size+p.size() > most || p.Came.After(before) {
 			left = append(left, b.pieces[i:]...)
 			break
 		}
@@ -298,13 +313,13 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 			if at := until[p.Fragment]; at > p.From {
 				head, tail := p.until(at)
 				taken, p = append(taken, head), tail
-				size += int64(len(head.Text))
+				size += head.size()
 			}
 			left = append(left, p)
 			continue
 		}
 		taken = append(taken, p)
-		size += int64(len(p.Text))
+		size += p.size()
 	}
 	b.pieces, b.starved = left, until != nil && len(taken) == 0
 	b.bytes -= size

@@ -90,7 +90,9 @@ func (f *Files) open(of *pb.Fragment) (opened *content, key string, err error) {
 	default:
 		opened.unpack = func() (io.ReadCloser, error) { return source.Unpack(of, start, source.Options{Roots: f.Roots}) }
 		if opened.unpacked, err = opened.unpack(); err == nil && opened.unpacked == nil {
-			err = errNoText
+			if opened.unpack = nil; !f.Binary {
+				err = errNoText
+			}
 		}
 	}
 	if err != nil || key == "" {

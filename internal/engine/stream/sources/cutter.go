@@ -22,6 +22,8 @@ type Text struct {
 	reader.Dialect
 	// Columns are the names that a header is expected to have; none if there is no header.
 	Columns []string
+	// WholeFiles asks a finite source of files for one piece per file.
+	WholeFiles bool
 }
 
 // cutter collects a fragment's text, and cuts it after the last whole record. It starts at a record,

@@ -45,6 +45,8 @@ type Files struct {
 	Roots  *roots.Roots
 	// Ends means that the input ends with the files' current content.
 	Ends bool
+	// Binary allows files that are not text, if they are delivered whole.
+	Binary bool
 	// Postponed is set if a later run continues. Input that may still be written is then left for
 	// that run, and Postponed is called with the file's name and the reason.
 	Postponed func(name, reason string)
@@ -152,6 +154,7 @@ func (f *Files) passOver(of *pb.Fragment, at time.Time, positions Positions) err
 
 // Run follows the files.
 func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
+	f.Binary = f.Binary && text.WholeFiles
 	r := &tailer{files: f, text: text, from: Positions{}, to: to, known: map[string]*tail{}}
 	maps.Copy(r.from, from)
 	defer func() {
@@ -173,6 +176,9 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 				r.restMissing()
 			}
 			listed = now
+		}
+		if text.WholeFiles {
+			return r.putFiles(ctx)
 		}
 		grown, err := r.read(ctx)
 		if err == nil && !f.Ends { // a file server may hang

@@ -71,7 +71,7 @@ func (r *tailer) look(ctx context.Context) error {
 		}
 		file, key, err := r.files.open(fragment)
 		if errors.Is(err, errNoText) && r.files.Ends {
-			return processor.Fatal("%s can't be read as a stream: %v. Leave it out, or unpack it", fragment.GetName(), err)
+			return processor.Fatal("%s can't be read as a stream: %v. Leave it out, unpack it, or use --incremental", fragment.GetName(), err)
 		}
 		if err != nil && !errors.Is(err, errNoText) {
 			return err

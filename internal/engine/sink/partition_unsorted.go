@@ -1,0 +1,47 @@
+package sink
+
+import (
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+)
+
+// Partition divides an unsorted batch among the folders that a partition step would name, and keeps the order of
+// rows within each. It appends each folder's rows to folders, without the partition columns. The caller releases
+// them. The folders' names end in a slash.
+func Partition(batch arrow.RecordBatch, partitionBy []string, folders map[string][]arrow.RecordBatch) error {
+	runs := map[string][]arrow.RecordBatch{}
+	err := eachRun(batch, partitionBy, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
+		runs[string(folder)] = append(runs[string(folder)], stored.NewSlice(int64(from), int64(to)))
+		return nil
+	})
+	for folder, rows := range runs {
+		folders[folder] = append(folders[folder], concatenated(rows)...)
+	}
+	return err
+}
+
+// concatenated replaces batches by one, since each costs an encoder time. It returns them unchanged if Arrow
+// can't concatenate one of their types.
+func concatenated(batches []arrow.RecordBatch) []arrow.RecordBatch {
+	if len(batches) == 1 {
+		return batches
+	}
+	columns, parts := make([]arrow.Array, batches[0].NumCols()), make([]arrow.Array, len(batches))
+	for c := range columns {
+		for i, batch := range batches {
+			parts[i] = batch.Column(c)
+		}
+		column, err := array.Concatenate(parts, memory.DefaultAllocator)
+		if err != nil {
+			return batches
+		}
+		defer column.Release()
+		columns[c] = column
+	}
+	all := array.NewRecordBatch(batches[0].Schema(), columns, int64(columns[0].Len()))
+	for _, batch := range batches {
+		batch.Release()
+	}
+	return []arrow.RecordBatch{all}
+}

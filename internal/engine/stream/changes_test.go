@@ -1,0 +1,56 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// With follow.until, each run writes each changed group once, whatever the epochs and the faults.
+func TestOneRowPerGroupAndRun(t *testing.T) {
+	queries := []string{
+		"SELECT key, count(*) AS n FROM input GROUP BY key",
+		"SELECT count(*) AS n FROM input",
+		"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key",
+		"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key",
+	}
+	follow := &pb.Follow{Until: "now", Results: pb.Results_RESULTS_CHANGES, Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}
+	for seed := range longtest.Size[uint64](1, 4) {
+		r, kind := rand.New(rand.NewPCG(seed, 9)), seed%4
+		from, to := &turns{log: random(r, 0), ends: true}, &table{random: r, fails: 0.3}
+		from.fragments["a"] = []record{{1_500_000_000, "only in the first epoch"}}
+		var before map[row]int
+		var checkpoint []byte
+		for run, writer := range []string{"", "0", "0"} {
+			if run == 1 {
+				from.fragments["z"] = []record{{1_600_000_000, "a"}}
+			}
+			p := newPlayer(t, &pb.JobContext{JobId: fmt.Sprint(run), Writer: writer}, queries[kind], follow, from, from.log, to)
+			for p.checkpoint, to.rows = checkpoint, nil; !p.ended; {
+				p.lease()
+			}
+			totals := map[row]int{}
+			for group, n := range from.counts() {
+				totals[[]row{{Key: group.Key}, {}, group, group}[kind]] += n
+			}
+			want, got := maps.Clone(totals), map[row]int{}
+			maps.DeleteFunc(want, func(group row, n int) bool { return before[group] == n })
+			for _, written := range to.rows {
+				got[row{T: written.T, Key: written.Key}] = written.N
+			}
+			if len(to.rows) != len(want) || !maps.Equal(got, want) {
+				t.Fatalf("seed %d, run %d: got %v, want %v", seed, run, to.rows, want)
+			}
+			before, checkpoint = totals, p.checkpoint
+		}
+	}
+}

@@ -1,0 +1,96 @@
+package stream
+
+import (
+	"context"
+	"io"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// processFiles runs the steps once for each piece, which is the new part of a file. A file that breaks the
+// steps is never cut. It fails the job, unless the job itself has a limit on bad records.
+func (e *epoch) processFiles(pieces []sources.Piece) error {
+	for i, p := range pieces {
+		passed, err := e.try(pieces[i : i+1])
+		failure, isData := breaks(err, e.a.Number > 1)
+		switch {
+		case passed || !isData || e.ctx.Err() != nil:
+		case e.job.GetSpec().GetLimits().GetMaxBad() == "":
+			err = processor.Fatal("%s: %v", p.Name, failure)
+		default:
+			e.records++
+			err = e.a.Skip(format.NewBadRecord(p.Name, p.From, []byte(p.Name), failure.Error()))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// filePart describes a piece whose bytes are still in its file.
+func (e *epoch) filePart(p sources.Piece) processor.Part {
+	openAt := func(from int64) func(context.Context) (io.ReadCloser, error) {
+		return func(context.Context) (io.ReadCloser, error) {
+			file, err := p.File.Open(from, p.To)
+			if err != nil {
+				return nil, err
+			}
+			text, err := source.Decoded(file, e.job.GetSpec().GetSource())
+			return struct {
+				io.Reader
+				io.Closer
+			}{text, file}, err
+		}
+	}
+	first := max(p.From, p.File.Head)
+	part := processor.Part{Name: p.Name, Given: p.Name, Offset: first, Bytes: p.To - p.From, Fields: p.Columns, Open: openAt(first)}
+	if p.From == 0 || !e.dialect.Header { // otherwise the step repeats the header
+		part.All = openAt(p.From)
+	}
+	return part
+}
+
+// bounded limits the output of a whole file to the slot's memory, where it waits for its commit.
+func (e *epoch) bounded(to *streaming.Results) processor.Output {
+	if !e.plan.GetWholeFiles() {
+		return to
+	}
+	return &boundedOutput{to: to, limit: e.a.MemoryBytes}
+}
+
+// boundedOutput fails when it has taken more than limit bytes.
+type boundedOutput struct {
+	to          processor.Output
+	size, limit int64
+}
+
+// Write passes text on.
+func (b *boundedOutput) Write(p []byte) (int, error) {
+	if err := b.count(streaming.Results{Text: p}); err != nil {
+		return 0, err
+	}
+	return b.to.Write(p)
+}
+
+// WriteRecords passes records on.
+func (b *boundedOutput) WriteRecords(batch arrow.RecordBatch) error {
+	if err := b.count(streaming.Results{Records: []arrow.RecordBatch{batch}}); err != nil {
+		return err
+	}
+	return b.to.WriteRecords(batch)
+}
+
+func (b *boundedOutput) count(more streaming.Results) error {
+	if b.size += more.Size(); b.size <= b.limit {
+		return nil
+	}
+	return processor.Unable("the output for one file exceeds a slot's memory of %d MiB: add --batch-bytes 1MiB to pass files "+
+		"in pieces, or use --incremental in place of --until now", b.limit>>20)
+}

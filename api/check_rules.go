@@ -250,6 +250,12 @@ func (c *checker) sink(s *pb.Sink) {
 	if s.GetFiles() != nil && s.GetFiles().GetFolder() == "" {
 		c.add("sink.files", "can't be used without sink.files.folder", "name the folder that files go to")
 	}
+	files := s.GetFiles()
+	c.exclusive("keep one", presence{"sink.files.overwrite", files.GetOverwrite()}, presence{"sink.files.append", files.GetAppend()},
+		presence{"sink.files.overwrite_partitions", files.GetOverwritePartitions()})
+	if files.GetOverwritePartitions() && len(files.GetPartitionBy()) == 0 {
+		c.add("sink.files.overwrite_partitions", "can't be used without sink.files.partition_by", "name the columns of the partitions")
+	}
 }
 
 // streaming checks follow, and the sources and sinks that require it.

@@ -27,7 +27,7 @@ const otherLimits = "limits.*"
 // runGroups are the sections of flags in `run --help`. The most commonly used sections come first.
 var runGroups = []flagGroup{
 	{"Process the input", append(jobflags.Processors, "table", "table-option")},
-	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single", "compression", "row-group-size"}},
+	{"Write the result", []string{"output", "output-format", "overwrite", "append", "output-name", "partition-by", "overwrite-partitions", "single", "compression", "row-group-size"}},
 	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "input-compression", "hive-partitioning", "hidden", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, continueFlag, ifChangedFlag, "save-after", "store", "key"}},
 	{"Inspect the job", []string{"explain", "dry-run", "stats", "events", "quiet", "name", "help"}},

@@ -191,5 +191,5 @@ func discardOutput(job, folder string) error {
 		return nil
 	}
 	spec := &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}
-	return sink.In(nil, &pb.JobContext{JobId: job, Spec: spec}).Discard()
+	return sink.In(nil, &pb.JobContext{JobId: job, Spec: spec}).Discard(context.Background())
 }

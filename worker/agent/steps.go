@@ -117,7 +117,7 @@ func (a *Agent) makeProcessor(job *pb.JobContext, step *pb.Step) (processor.Step
 	case *pb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil
 	case *pb.Step_Commit:
-		return sink.NewCommit(a.config.Roots, job, p.Commit), nil
+		return sink.NewCommit(sink.In(a.config.Roots, job), p.Commit), nil
 	case *pb.Step_Read:
 		return format.NewReadStep(p.Read), nil
 	case *pb.Step_Pair:

@@ -115,7 +115,7 @@ func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 	for _, c := range contexts {
 		if c.GetSpec().GetSink().GetFiles() != nil && !discarded[c.GetRetry()] {
 			discarded[c.GetRetry()] = true
-			err = errors.Join(err, sink.In(r.Roots, c).Discard())
+			err = errors.Join(err, sink.In(r.Roots, c).Discard(context.Background()))
 		}
 	}
 	return err
@@ -339,7 +339,7 @@ func (r *Runner) output(ctx context.Context, name string, lease *pb.Lease, job *
 	if kind := job.GetStage().GetOutput(); kind != pb.OutputKind_OUTPUT_KIND_FILES {
 		return exchange.Create(ctx, r.Store, name, kind), nil
 	}
-	return sink.In(r.Roots, job).Begin(r.Worker, path.Base(name), lease.GetSplits())
+	return sink.In(r.Roots, job).Begin(ctx, r.Worker, path.Base(name), lease.GetSplits())
 }
 
 // Trial returns an attempt of one slot for a step that only the planner sees. Its first bad record fails it.

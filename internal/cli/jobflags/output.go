@@ -40,6 +40,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return errors.New("--output-name writes many files, so --output must be a folder, such as out/")
 	case len(to.GetPartitionBy()) > 0:
 		return errors.New("--partition-by writes many files, so --output must be a folder, such as out/")
+	case f.anyGiven("append", "overwrite-partitions"):
+		return errors.New("--append and --overwrite-partitions add files to a folder, so --output must be one, such as out/")
 	case path == Stdout:
 		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat(), Parquet: spec.GetSink().GetParquet()}
 	case spec.GetFollow() != nil:

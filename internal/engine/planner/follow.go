@@ -39,9 +39,9 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	switch files := p.spec.GetSink().GetFiles(); {
 	case p.deps.Begin == nil:
 		return processor.Unable("this worker can't follow an input")
-	case files.GetName() != "" || files.GetSingle() || files.GetOverwrite():
+	case files.GetName() != "", files.GetSingle(), files.GetOverwrite(), files.GetOverwritePartitions():
 		return processor.Fatal("a job that follows its input keeps adding files and names them itself: leave out name, single and overwrite " +
-			"under sink.files (--output-name, --single, --overwrite)")
+			"under sink.files (--output-name, --single, --overwrite, --overwrite-partitions)")
 	}
 	of := p.spec.GetSource()
 	if text, err := source.Decoded(strings.NewReader("\n"), of); err == nil {

@@ -136,10 +136,10 @@ type planner struct {
 	plan      *pb.Plan
 
 	source  source.Options
-	folder  *sink.Folder // nil without a file sink
-	queries *sql.Planner // nil before the first query
-	pins    pins         // the files that queries reads
-	tables  []*pb.Table  // that the job reads; openSQL finds their columns
+	folder  sink.FileTarget // nil without a file sink
+	queries *sql.Planner    // nil before the first query
+	pins    pins            // the files that queries reads
+	tables  []*pb.Table     // that the job reads; openSQL finds their columns
 
 	described   map[*pb.Table]*planner // the planners that have found the columns of tables
 	catalog     *catalog.Catalog       // nil if this planner describes a table
@@ -257,7 +257,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		return cmp.Or(err, p.unparsed)
 	}
 	if p.folder != nil {
-		if err := p.folder.Check(); err != nil {
+		if err := p.folder.Check(ctx); err != nil {
 			return err
 		}
 	}
@@ -275,7 +275,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = cmp.Or(p.unparsed, checkRounds(b.stages), b.placeScans(ctx))
 	}
 	if err == nil && p.folder != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
-		p.plan.SinkMarker, err = p.folder.Mark()
+		p.plan.SinkMarker, err = p.folder.Mark(ctx)
 	}
 	return err
 }

@@ -51,7 +51,7 @@ func TestFailuresOfFiles(t *testing.T) {
 			t.Errorf("%s to %s: %v", c.file, c.folder, err)
 		}
 		job.Plan = plan
-		if _, err := sink.In(r, job).Begin("w", "x", nil); c.class == 0 && c.folder != "" && err != nil {
+		if _, err := sink.In(r, job).Begin(t.Context(), "w", "x", nil); c.class == 0 && c.folder != "" && err != nil {
 			t.Errorf("%s: who reads the plan does not know the folder: %v", c.folder, err)
 		}
 	}

@@ -12,32 +12,35 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 )
 
-// NewCommit makes the step for one phase of the commit of a job's files.
-func NewCommit(r *roots.Roots, job *pb.JobContext, step *pb.CommitStep) processor.StepFunc {
+// NewCommit makes the step for one phase of a commit.
+func NewCommit(to Target, step *pb.CommitStep) processor.StepFunc {
 	if step.GetPhase() == pb.CommitPhase_COMMIT_PHASE_PLACE {
-		return In(r, job).placeStep
+		return NewPlaceStep(to.Place)
 	}
-	return In(r, job).listStep
+	return func(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
+		return listStep(ctx, to, in, out)
+	}
 }
 
-// placeStep carries out the commit list that is its input.
-func (f *Folder) placeStep(ctx context.Context, _ *processor.Attempt, in processor.Input, _ processor.Output) error {
-	list := &pb.CommitList{}
-	err := each(ctx, in.Parts, func(from io.Reader) error {
-		text, err := io.ReadAll(from)
-		return errors.Join(err, proto.Unmarshal(text, list))
-	})
-	if err != nil {
-		return fmt.Errorf("read the commit plan: %w", err)
+// NewPlaceStep makes a step that calls place with the commit list that is its input.
+func NewPlaceStep(place func(context.Context, *pb.CommitList) error) processor.StepFunc {
+	return func(ctx context.Context, _ *processor.Attempt, in processor.Input, _ processor.Output) error {
+		list := &pb.CommitList{}
+		err := each(ctx, in.Parts, func(from io.Reader) error {
+			text, err := io.ReadAll(from)
+			return errors.Join(err, proto.Unmarshal(text, list))
+		})
+		if err != nil {
+			return fmt.Errorf("read the commit plan: %w", err)
+		}
+		return place(ctx, list)
 	}
-	return f.Place(ctx, list)
 }
 
 // listStep turns the winners' outputs into a commit list.
-func (f *Folder) listStep(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
+func listStep(ctx context.Context, to Target, in processor.Input, out processor.Output) error {
 	var files []*pb.OutputFile
 	err := each(ctx, in.Parts, func(from io.Reader) (err error) {
 		files, err = decode(from, files)
@@ -46,7 +49,7 @@ func (f *Folder) listStep(ctx context.Context, _ *processor.Attempt, in processo
 	if err != nil {
 		return fmt.Errorf("read the list of output files: %w", err)
 	}
-	list, err := f.List(ctx, files)
+	list, err := to.List(ctx, files)
 	if err != nil {
 		return err
 	}

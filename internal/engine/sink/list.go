@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
-	"strconv"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -32,17 +31,48 @@ func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitLi
 	if f.appears(staging) {
 		return list, f.checkAbsent()
 	}
-	if err := f.Check(); err != nil {
+	if err := f.Check(ctx); err != nil {
 		return nil, err // another job has written there since this one was planned
 	}
-	others, err := f.others(names, "")
-	if err != nil {
-		return nil, fmt.Errorf("list the output folder: %w", err)
+	if err := f.checkFree(staging, files); err != nil {
+		return nil, err
 	}
-	for _, name := range append([]string{SuccessMark}, others...) { // the old success mark goes first
-		list.Remove = append(list.Remove, []byte(name))
+	for _, folder := range f.cleared(files) {
+		others, err := f.others(names, folder)
+		if missingIsNil(err) != nil {
+			return nil, fmt.Errorf("list the output folder: %w", err)
+		}
+		if list.Remove == nil { // the old success mark goes first
+			list.Remove = [][]byte{[]byte(SuccessMark)}
+		}
+		for _, name := range others {
+			list.Remove = append(list.Remove, []byte(name))
+		}
 	}
 	return list, nil
+}
+
+// checkFree fails if an entry of a shared folder is in the way of a file that is still staged.
+func (f *Folder) checkFree(staging string, files []*pb.OutputFile) error {
+	if !f.mode.shares() {
+		return nil
+	}
+	checked := map[string]bool{".": true}
+	for _, file := range files {
+		name := file.GetName()
+		for dir := filepath.Dir(name); !checked[dir]; dir = filepath.Dir(dir) {
+			checked[dir] = true
+			if info, err := f.roots.Lstat(filepath.Join(f.path, dir)); err == nil && !info.IsDir() {
+				return f.taken(dir)
+			}
+		}
+		info, err := f.roots.Lstat(filepath.Join(f.path, name))
+		inTheWay := err == nil && (info.IsDir() || !f.mayReplace(name))
+		if inTheWay && f.isStaged(staging, file) {
+			return f.taken(name)
+		}
+	}
+	return nil
 }
 
 // checkFiles checks that every file is staged and has its size.
@@ -82,30 +112,6 @@ func (f *Folder) checkAbsent() error {
 		return nil // other errors show when the folder is created
 	}
 	return processor.Fatal("the output folder %s was created by another process while the job ran: choose another folder", f.path)
-}
-
-// names numbers the files, unless they are named after their inputs. It returns a map with true for each
-// file, and false for each parent folder.
-func (f *Folder) names(files []*pb.OutputFile) (map[string]bool, error) {
-	names := make(map[string]bool, len(files))
-	for i, file := range files {
-		if f.pattern == "" {
-			file.Name = filepath.Join(file.GetName(), f.partName(i, len(files)))
-		}
-		if _, taken := names[file.GetName()]; taken || !filepath.IsLocal(file.GetName()) {
-			return nil, processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())
-		}
-		names[file.GetName()] = true
-		for folder := filepath.Dir(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
-			names[folder] = false
-		}
-	}
-	return names, nil
-}
-
-// partName returns the name of file i of n. The names sort in order.
-func (f *Folder) partName(i, n int) string {
-	return fmt.Sprintf("part-%s-%0*d%s", f.job, max(5, len(strconv.Itoa(n-1))), i, f.extension)
 }
 
 // others lists the entries below a subfolder that are neither result files nor their parents.

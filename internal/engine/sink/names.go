@@ -1,21 +1,28 @@
 package sink
 
 import (
+	"cmp"
+	"iter"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // maxNameBytes is the longest file name that common file systems accept.
 const maxNameBytes = 255
 
-// NameAfter checks that the job's pattern gives each input a valid name of its own. It returns the inputs'
-// common folder, which attempts need to derive the names.
-func (f *Folder) NameAfter(inputs []*pb.Fragment) (string, error) {
-	f.inputs = commonFolder(inputs)
+// NameAfter implements FileTarget.
+func (f *layout) NameAfter(inputs []*pb.Fragment) (string, error) {
+	folders := make([]string, len(inputs))
+	for i, input := range inputs {
+		folders[i] = location.Dir(input.GetPath())
+	}
+	f.inputs = CommonFolder(slices.Values(folders))
 	of := make(map[string]int, len(inputs)) // the index of the input for each name
 	for i, input := range inputs {
 		name := f.nameOf(input)
@@ -39,16 +46,14 @@ func (f *Folder) NameAfter(inputs []*pb.Fragment) (string, error) {
 	return f.inputs, nil
 }
 
-// commonFolder returns the deepest folder that holds all inputs.
-func commonFolder(inputs []*pb.Fragment) string {
+// CommonFolder returns the deepest folder that holds all folders. It is "" if they are in different buckets.
+func CommonFolder(folders iter.Seq[string]) string {
 	common := ""
-	for i, input := range inputs {
-		folder := filepath.Dir(input.GetPath())
-		if i == 0 {
-			common = folder
-		}
-		for len(common) > 1 && !within(folder, common) {
-			common = filepath.Dir(common)
+	for folder := range folders {
+		for common = cmp.Or(common, folder); common != "." && !within(folder, common); common = location.Dir(common) {
+			if common == location.Dir(common) {
+				return ""
+			}
 		}
 	}
 	return common
@@ -56,15 +61,20 @@ func commonFolder(inputs []*pb.Fragment) string {
 
 // within reports whether a path is a folder or lies below it.
 func within(path, folder string) bool {
-	rest, ok := strings.CutPrefix(path, strings.TrimSuffix(folder, "/"))
-	return ok && (rest == "" || rest[0] == '/')
+	_, ok := location.Inside(folder, path)
+	return ok
 }
 
-// nameOf returns the path of an input's output file, relative to the output folder.
-func (f *Folder) nameOf(input *pb.Fragment) string {
-	folder, file := filepath.Split(input.GetPath())
-	below := strings.TrimPrefix(folder, strings.TrimSuffix(f.inputs, "/"))
-	return api.OutputName(f.pattern, strings.Trim(below, "/"), file)
+func (f *layout) nameOf(input *pb.Fragment) string {
+	return NameOf(f.pattern, f.inputs, input.GetPath())
+}
+
+// NameOf returns the path of an input's output file, relative to the output folder. If the inputs have no common
+// folder, {dir} begins with the bucket's name.
+func NameOf(pattern, commonFolder, input string) string {
+	folder, file := filepath.Split(location.WithoutQuery(input))
+	below := location.Of(strings.TrimPrefix(folder, strings.TrimSuffix(commonFolder, "/")))
+	return api.OutputName(pattern, strings.Trim(below.Bucket+"/"+below.Key, "/"), file)
 }
 
 // checkName refuses names that leave the folder, are reserved, or are too long.

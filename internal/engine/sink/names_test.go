@@ -52,14 +52,14 @@ func TestNamesThatCantBe(t *testing.T) {
 // An input without a result has its file, too.
 func TestEachInputHasItsFile(t *testing.T) {
 	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{stem}.txt"})
-	w, err := f.Begin("w", "1", []*pb.Split{{Source: &pb.Fragment{Path: "/in/a.html"}}})
+	w, err := f.Begin(t.Context(), "w", "1", []*pb.Split{{Source: &pb.Fragment{Path: "/in/a.html"}}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if o, err := w.Finish(); o.GetCount() != 1 || err != nil {
 		t.Fatalf("it left %v, %v", o, err)
 	}
-	if err := f.Place(t.Context(), listed(t, f, w.info)); err != nil {
+	if err := f.Place(t.Context(), listed(t, f, w.(*fileWriter).info)); err != nil {
 		t.Fatal(err)
 	}
 	if got := tree(t, f.path); got != `_SUCCESS= _SUCCESS-j= a.txt= ` {
@@ -76,7 +76,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 	}
 	for _, written := range []string{"text", packed.String(), ""} {
 		f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"})
-		w, err := f.Begin("w", "1", []*pb.Split{{Source: &pb.Fragment{Path: "/in/a.gz"}}})
+		w, err := f.Begin(t.Context(), "w", "1", []*pb.Split{{Source: &pb.Fragment{Path: "/in/a.gz"}}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -86,7 +86,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 		if _, err := w.Finish(); err != nil {
 			t.Fatal(err)
 		}
-		if err := f.Place(t.Context(), listed(t, f, w.info)); err != nil {
+		if err := f.Place(t.Context(), listed(t, f, w.(*fileWriter).info)); err != nil {
 			t.Fatal(err)
 		}
 		file, err := os.Open(f.path + "/a.gz")
@@ -102,7 +102,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 			t.Errorf("%q became %q, %v", written, text, err)
 		}
 	}
-	w, err := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"}).Begin("w", "1", []*pb.Split{{Source: &pb.Fragment{Path: "/in/a.bz2"}}})
+	w, err := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"}).Begin(t.Context(), "w", "1", []*pb.Split{{Source: &pb.Fragment{Path: "/in/a.bz2"}}})
 	if err != nil {
 		t.Fatal(err)
 	}

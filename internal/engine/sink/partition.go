@@ -143,7 +143,7 @@ func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arro
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	if files, ok := p.out.(*Writer); ok { // a replay gets the content of all files as one output
+	if files, ok := p.out.(*fileWriter); ok { // a replay gets the content of all files as one output
 		if err := files.beginPartition(filepath.Clean(string(folder))); err != nil {
 			return err
 		}
@@ -188,7 +188,7 @@ func isUnreserved(c byte) bool {
 
 // isPartition reports whether a partition step of this job could have named a folder. A job without partition
 // columns has only the folder ".".
-func (f *Folder) isPartition(folder string) bool {
+func (f *layout) isPartition(folder string) bool {
 	if len(f.partitionBy) == 0 {
 		return folder == "."
 	}
@@ -199,19 +199,23 @@ func (f *Folder) isPartition(folder string) bool {
 	})
 }
 
-// checkPartitions checks that each numbered file is in a valid folder, and that each partition has a folder of
-// its own on this file system.
-func (f *Folder) checkPartitions(staging string, files []*pb.OutputFile) error {
+// checkFolders checks that each numbered file is in a valid folder, and that the partitions are not too many.
+func (f *layout) checkFolders(files []*pb.OutputFile) error {
 	for _, file := range files {
 		if f.pattern == "" && !f.isPartition(filepath.Clean(file.GetName())) {
 			return f.forged(file.GetName())
 		}
 	}
-	if len(f.partitionBy) == 0 {
-		return nil
-	}
-	if len(files) > maxPartitions {
+	if len(f.partitionBy) > 0 && len(files) > maxPartitions {
 		return f.tooManyPartitions()
+	}
+	return nil
+}
+
+// checkPartitions is checkFolders, and also checks that each partition has a folder of its own on this file system.
+func (f *Folder) checkPartitions(staging string, files []*pb.OutputFile) error {
+	if err := f.checkFolders(files); err != nil || len(f.partitionBy) == 0 {
+		return err
 	}
 	if _, err := f.roots.Lstat(filepath.Join(staging, strings.ToUpper(markerName))); err != nil {
 		return nil // the file system distinguishes upper and lower case
@@ -229,6 +233,6 @@ func (f *Folder) checkPartitions(staging string, files []*pb.OutputFile) error {
 	return nil
 }
 
-func (f *Folder) tooManyPartitions() error {
+func (f *layout) tooManyPartitions() error {
 	return processor.Fatal("the job's sink.files.partition_by would make more than %d files in %s: use columns with fewer values", maxPartitions, f.path)
 }

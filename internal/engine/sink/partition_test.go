@@ -12,14 +12,14 @@ import (
 )
 
 // partitionFiles stages one file for each folder, in one attempt.
-func partitionFiles(t *testing.T, f *Folder, attempt string, folders ...string) []*pb.OutputFile {
+func partitionFiles(t *testing.T, f Target, attempt string, folders ...string) []*pb.OutputFile {
 	t.Helper()
-	w, err := f.Begin("w1", attempt, nil)
+	w, err := f.Begin(t.Context(), "w1", attempt, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, folder := range folders {
-		if err := w.beginPartition(folder); err != nil {
+		if err := w.(*fileWriter).beginPartition(folder); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := w.Write([]byte(attempt)); err != nil {
@@ -102,7 +102,7 @@ func TestTheNumberOfPartitionsIsLimited(t *testing.T) {
 		if err := f.checkPartitions(f.path, files[:n]); isOf(err, fatal) != refused {
 			t.Errorf("a commit of %d files: %v", n, err)
 		}
-		w := &Writer{folder: f, files: files[:n-1]}
+		w := &fileWriter{folder: &f.layout, files: files[:n-1]}
 		if err := w.beginPartition("k=2"); isOf(err, fatal) != refused {
 			t.Errorf("an attempt's file number %d: %v", n, err)
 		}

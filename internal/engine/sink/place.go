@@ -26,13 +26,13 @@ func (f *Folder) Place(ctx context.Context, list *pb.CommitList) error {
 	if err == nil {
 		err = f.apply(ctx, staging, list)
 	}
-	if err != nil && !f.succeeded(f.path, list) { // otherwise another worker has finished the commit
+	if err != nil && !f.finishedElsewhere(list) {
 		if len(list.GetRemove()) > 0 {
 			err = fmt.Errorf("%w; the folder's previous files are still in it, or in %s once the job has ended", err, f.hidden()+beforeSuffix)
 		}
 		return err
 	}
-	if err := errors.Join(f.close(), f.Discard()); err != nil { // the job's end removes the rest
+	if err := errors.Join(f.close(), f.Discard(ctx)); err != nil { // the job's end removes the rest
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
 	}
 	return nil
@@ -40,6 +40,9 @@ func (f *Folder) Place(ctx context.Context, list *pb.CommitList) error {
 
 // apply does everything but the cleanup. A missing file counts as moved by an earlier or concurrent try.
 func (f *Folder) apply(ctx context.Context, staging string, list *pb.CommitList) error {
+	if err := f.checkFree(staging, list.GetFiles()); err != nil {
+		return err
+	}
 	if err := f.clear(ctx, staging, list); err != nil {
 		return fmt.Errorf("clear the output folder: %w", err)
 	}
@@ -47,6 +50,8 @@ func (f *Folder) apply(ctx context.Context, staging string, list *pb.CommitList)
 	to := f.path
 	if _, err := f.roots.Lstat(fresh); err == nil && f.appears(staging) {
 		to = fresh
+	} else if err := f.prepareUndo(staging, list); err != nil {
+		return fmt.Errorf("prepare the commit: %w", err)
 	}
 	if err := f.arrange(ctx, staging, to, list); err != nil {
 		return fmt.Errorf("put the output files in place: %w", err)
@@ -140,7 +145,7 @@ func (f *Folder) makeParents(name, staging, to string, made map[string]bool) err
 
 // mark writes the success mark, once every file is in place.
 func (f *Folder) mark(ctx context.Context, staging, to string, list *pb.CommitList) error {
-	if f.succeeded(to, list) {
+	if !f.mode.shares() && f.succeeded(to, list) {
 		return nil
 	}
 	if err := f.checkPlaced(ctx, to, list); err != nil {
@@ -202,25 +207,20 @@ func (f *Folder) sync(folder string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// receipt returns the name of an empty file that tells this job's success mark from another job's. It is ""
-// if the output files do that, because their names have the job's ID.
-func (f *Folder) receipt(list *pb.CommitList) string {
-	if len(list.GetFiles()) > 0 && f.pattern == "" {
-		return ""
-	}
-	return SuccessMark + "-" + f.job
-}
-
 // succeeded reports whether a folder has this job's success mark. A commit removes the old mark before it
 // places any file, so the mark is looked for last. One output file proves nothing: another job may have
 // overwritten the folder in the middle of this commit.
 func (f *Folder) succeeded(folder string, list *pb.CommitList) bool {
-	has := func(name string) bool {
-		_, err := f.roots.Lstat(filepath.Join(folder, name))
-		return err == nil
+	lacks := func(file *pb.OutputFile) bool {
+		info, err := f.roots.Lstat(filepath.Join(folder, file.GetName()))
+		return err != nil || info.Size() != file.GetBytes()
 	}
-	if receipt := f.receipt(list); receipt != "" {
-		return has(receipt) && has(SuccessMark)
-	}
-	return !slices.ContainsFunc(list.GetFiles(), func(file *pb.OutputFile) bool { return !has(file.GetName()) }) && has(SuccessMark)
+	return !slices.ContainsFunc(f.proof(list), lacks) && f.exists(filepath.Join(folder, SuccessMark))
+}
+
+// finishedElsewhere reports whether another try has finished the commit. The success mark of a shared folder may
+// be another job's, so the staging folder must be gone too.
+func (f *Folder) finishedElsewhere(list *pb.CommitList) bool {
+	inside, _ := f.stagingPaths()
+	return !(f.mode.shares() && f.exists(inside)) && f.succeeded(f.path, list)
 }

@@ -20,13 +20,13 @@ func in(job, marker string, files *pb.FileSink) *Folder {
 	return In(nil, &pb.JobContext{
 		JobId: job, Spec: &pb.JobSpec{Sink: &pb.Sink{Files: files}},
 		Plan: &pb.Plan{ResultFormat: pb.Format_FORMAT_CSV, SinkMarker: marker},
-	})
+	}).(*Folder)
 }
 
 // planned is the sink of a job that was planned.
 func planned(t *testing.T, job string, files *pb.FileSink) *Folder {
 	t.Helper()
-	marker, err := in(job, "", files).Mark()
+	marker, err := in(job, "", files).Mark(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -35,9 +35,9 @@ func planned(t *testing.T, job string, files *pb.FileSink) *Folder {
 
 // written is a file of an attempt: at the input of that name, where files are named
 // after them.
-func written(t *testing.T, f *Folder, attempt, text string) *pb.OutputFile {
+func written(t *testing.T, f Target, attempt, text string) *pb.OutputFile {
 	t.Helper()
-	w, err := f.Begin("w1", filepath.Base(attempt), []*pb.Split{{Source: &pb.Fragment{Path: "/in/" + attempt}}})
+	w, err := f.Begin(t.Context(), "w1", filepath.Base(attempt), []*pb.Split{{Source: &pb.Fragment{Path: "/in/" + attempt}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,7 +56,7 @@ func written(t *testing.T, f *Folder, attempt, text string) *pb.OutputFile {
 }
 
 // listed is what a commit of files is to do.
-func listed(t *testing.T, f *Folder, files ...*pb.OutputFile) *pb.CommitList {
+func listed(t *testing.T, f Target, files ...*pb.OutputFile) *pb.CommitList {
 	t.Helper()
 	list, err := f.List(t.Context(), files)
 	if err != nil {
@@ -135,17 +135,17 @@ func TestCommitShowsOnlyWinners(t *testing.T) {
 			t.Errorf("there are %s, want %s", got, want)
 		}
 	}
-	if _, err := f.Begin("w", "3", nil); !isOf(err, unable) {
+	if _, err := f.Begin(t.Context(), "w", "3", nil); !isOf(err, unable) {
 		t.Errorf("an attempt after the commit: %v", err)
 	}
-	if err := in("j2", "", &pb.FileSink{Folder: around + "/deep/out"}).Check(); !isOf(err, fatal) {
+	if err := in("j2", "", &pb.FileSink{Folder: around + "/deep/out"}).Check(t.Context()); !isOf(err, fatal) {
 		t.Errorf("the next job in the same folder: %v", err)
 	}
 }
 
 func TestAnEmptyResult(t *testing.T) {
 	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out"})
-	w, err := f.Begin("w", "1", nil)
+	w, err := f.Begin(t.Context(), "w", "1", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -208,13 +208,13 @@ func TestDiscardTouchesNothingOfTheUsers(t *testing.T) {
 	before := tree(t, dir)
 	for _, name := range []string{"file", "empty", "full", "link", "none"} {
 		files := &pb.FileSink{Folder: filepath.Join(dir, name), Overwrite: true}
-		if err := in("j", "", files).Discard(); err != nil {
+		if err := in("j", "", files).Discard(t.Context()); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 		if name != "file" {
 			f := planned(t, "j", files)
 			written(t, f, "1", "a\n")
-			if err := f.Discard(); err != nil {
+			if err := f.Discard(t.Context()); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
@@ -234,7 +234,7 @@ func TestCheck(t *testing.T) {
 		"none": {true, true}, "mine": {true, true}, "full": {false, true}, "running": {false, true}, "file": {}, "link": {},
 	} {
 		for i, overwrite := range []bool{false, true} {
-			err := in("j", "", &pb.FileSink{Folder: filepath.Join(dir, folder), Overwrite: overwrite}).Check()
+			err := in("j", "", &pb.FileSink{Folder: filepath.Join(dir, folder), Overwrite: overwrite}).Check(t.Context())
 			if (err == nil) != fine[i] || err != nil && !isOf(err, fatal) {
 				t.Errorf("%s, overwritten %v: %v", folder, overwrite, err)
 			}
@@ -282,14 +282,14 @@ func TestTheMarkerIsNotSeen(t *testing.T) {
 	for name, prepare := range map[string]func(path string){
 		"no folder":      func(string) {},
 		"a folder":       func(path string) { os.MkdirAll(path, 0o755) },
-		"another marker": func(path string) { in("j", "", &pb.FileSink{Folder: path}).Mark() },
+		"another marker": func(path string) { in("j", "", &pb.FileSink{Folder: path}).Mark(t.Context()) },
 		"an old result":  func(path string) { fill(t, path, "_SUCCESS", "part-j-00000.csv") },
 	} {
 		around := t.TempDir()
 		prepare(around + "/out")
 		before := tree(t, around)
 		f := in("j", "what-was-planned", &pb.FileSink{Folder: around + "/out", Overwrite: true})
-		_, began := f.Begin("w", "1", nil)
+		_, began := f.Begin(t.Context(), "w", "1", nil)
 		_, listed := f.List(t.Context(), nil)
 		for what, err := range map[string]error{"begun": began, "listed": listed, "placed": f.Place(t.Context(), &pb.CommitList{})} {
 			if !isOf(err, unable) || !strings.Contains(err.Error(), f.path) || !strings.Contains(err.Error(), "share") {
@@ -307,7 +307,7 @@ func TestManyMarkAtOnce(t *testing.T) {
 	said := make(chan string, 16)
 	for range cap(said) {
 		go func() {
-			marker, err := in("j", "", &pb.FileSink{Folder: around + "/out"}).Mark()
+			marker, err := in("j", "", &pb.FileSink{Folder: around + "/out"}).Mark(t.Context())
 			said <- fmt.Sprint(marker, err)
 		}()
 	}
@@ -317,7 +317,7 @@ func TestManyMarkAtOnce(t *testing.T) {
 			t.Errorf("the markers say %q and %q", first, next)
 		}
 	}
-	if err := in("j", "", &pb.FileSink{Folder: around + "/out"}).Discard(); err != nil || tree(t, around) != "" {
+	if err := in("j", "", &pb.FileSink{Folder: around + "/out"}).Discard(t.Context()); err != nil || tree(t, around) != "" {
 		t.Errorf("left are %s, %v", tree(t, around), err)
 	}
 }
@@ -333,25 +333,25 @@ func TestFoldersOutsideOfTheRoots(t *testing.T) {
 	}
 	defer r.Close()
 	at := func(folder, marker string) *Folder {
-		return In(r, &pb.JobContext{JobId: "j", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}, Plan: &pb.Plan{SinkMarker: marker}})
+		return In(r, &pb.JobContext{JobId: "j", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}, Plan: &pb.Plan{SinkMarker: marker}}).(*Folder)
 	}
 	for folder, class := range map[string]pb.OutcomeClass{
 		base + "/far/out": gone, base + "/root/link/out": gone, base + "/root/../far/out": gone, "out": fatal,
 	} {
 		f := at(folder, "m")
-		_, marked := f.Mark()
-		for what, err := range map[string]error{"check": f.Check(), "mark": marked} {
+		_, marked := f.Mark(t.Context())
+		for what, err := range map[string]error{"check": f.Check(t.Context()), "mark": marked} {
 			if !isOf(err, class) || !strings.Contains(err.Error(), folder) {
 				t.Errorf("%s %s: %v", what, folder, err)
 			}
 		}
-		if _, err := f.Begin("w", "1", nil); !isOf(err, unable) {
+		if _, err := f.Begin(t.Context(), "w", "1", nil); !isOf(err, unable) {
 			t.Errorf("begin in %s: %v", folder, err)
 		}
 	}
 	os.Remove(base + "/root/link")
 	for _, folder := range []string{base + "/root/out", base + "/root"} { // the one around the last is not served
-		marker, err := at(folder, "").Mark()
+		marker, err := at(folder, "").Mark(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -1,6 +1,7 @@
 package sink
 
 import (
+	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -34,22 +35,19 @@ func (f *Folder) stagingPaths() (inside, beside string) {
 	return filepath.Join(f.path, f.hidden()), filepath.Join(around, f.hidden())
 }
 
-func (f *Folder) hidden() string { return stagingPrefix + f.job }
-
 // appears reports whether the staging folder is beside an output folder that the commit creates.
 func (f *Folder) appears(staging string) bool {
 	inside, _ := f.stagingPaths()
 	return staging != inside
 }
 
-// Mark creates the staging folder and returns its marker. If a job is planned several times, all get the
-// first marker.
-func (f *Folder) Mark() (string, error) {
+// Mark implements Target.
+func (f *Folder) Mark(context.Context) (string, error) {
 	if err := f.roots.CheckWritable(f.path); err != nil {
 		return "", f.unusable("can't be used", err)
 	}
 	staging, beside := f.stagingPaths()
-	if _, err := f.roots.Stat(f.path); errors.Is(err, fs.ErrNotExist) {
+	if _, err := f.roots.Stat(f.path); errors.Is(err, fs.ErrNotExist) && !f.mode.shares() {
 		staging = beside
 	}
 	if marker, err := f.readMarker(staging); err == nil {
@@ -108,13 +106,21 @@ func (f *Folder) find() (string, error) {
 
 // Discard removes an ended job's staging folder, but keeps previous output that was not replaced. It
 // touches nothing else, because the path may name a file of the user's.
-func (f *Folder) Discard() error {
+func (f *Folder) Discard(context.Context) error {
 	inside, beside := f.stagingPaths()
-	for _, staging := range []string{inside, beside, inside + closedSuffix, beside + closedSuffix} {
+	if f.exists(filepath.Join(inside, undoName)) {
+		if err := missingIsNil(f.roots.Rename(inside, inside+undoneSuffix)); err != nil {
+			return fmt.Errorf("stop the commit: %w", err)
+		}
+	}
+	for _, staging := range []string{inside, beside, inside + undoneSuffix, inside + closedSuffix, beside + closedSuffix} {
 		if _, err := f.roots.Lstat(staging); err != nil {
 			continue
 		}
 		err := f.save(staging)
+		if err == nil && staging == inside+undoneSuffix {
+			err = f.undo(staging)
+		}
 		if err == nil {
 			err = f.roots.RemoveAll(staging)
 		}
@@ -130,7 +136,7 @@ func (f *Folder) save(staging string) error {
 	if strings.HasSuffix(staging, closedSuffix) {
 		return nil
 	}
-	kept := staging + beforeSuffix
+	kept := strings.TrimSuffix(staging, undoneSuffix) + beforeSuffix
 	for _, name := range []string{removedName, removedName + closedSuffix} {
 		if err := missingIsNil(f.roots.Rename(filepath.Join(staging, name), kept)); err != nil {
 			return err

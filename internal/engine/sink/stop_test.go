@@ -167,7 +167,7 @@ func TestACommitIsKilledAnywhere(t *testing.T) {
 func TestACommitIsGivenUp(t *testing.T) {
 	everywhere(t, func(w *world, at int) bool {
 		died := w.dies(at)
-		if err := w.f.Discard(); err != nil {
+		if err := w.f.Discard(t.Context()); err != nil {
 			w.Fatal(err)
 		}
 		there := tree(w.T, w.around)

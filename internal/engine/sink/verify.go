@@ -3,17 +3,18 @@ package sink
 import (
 	"io/fs"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// verify checks a commit list, which another worker may have made. The list may touch
-// only the output folder, and may remove other files only if the job overwrites.
-func (f *Folder) verify(list *pb.CommitList) error {
+// verifyList checks a commit list, which another worker may have made. The list may add only files with this
+// job's names, and may remove only what the job overwrites.
+func (f *layout) verifyList(list *pb.CommitList) error {
 	for i, file := range list.GetFiles() {
-		if staged := file.GetAside(); !isBelow(staged) || staged != filepath.Base(staged) {
+		if staged := file.GetAside(); !isPlainName(staged) {
 			return f.forged(staged)
 		}
 		name := file.GetName()
@@ -22,15 +23,38 @@ func (f *Folder) verify(list *pb.CommitList) error {
 			return f.forged(name)
 		}
 	}
+	cleared := f.cleared(list.GetFiles())
 	for _, raw := range list.GetRemove() {
-		name := string(raw)
-		own := name == SuccessMark || strings.HasPrefix(name, f.hidden()+".")
-		if !isBelow(name) || !own && !f.overwrite || f.crossesLink(name) {
-			return f.forged(name)
+		if !f.mayRemove(string(raw), cleared) {
+			return f.forged(string(raw))
 		}
 	}
 	return nil
 }
+
+func (f *layout) mayRemove(name string, cleared []string) bool {
+	switch f.mode {
+	case needsEmpty:
+		return name == SuccessMark || strings.HasPrefix(name, f.hidden()+".")
+	case overwritesPartitions:
+		after, _ := slices.BinarySearch(cleared, name)
+		return name == SuccessMark || after > 0 && strings.HasPrefix(name, cleared[after-1])
+	}
+	return f.mode == overwrites
+}
+
+// verify is verifyList, and also refuses to remove a path that leaves the folder.
+func (f *Folder) verify(list *pb.CommitList) error {
+	for _, raw := range list.GetRemove() {
+		if name := string(raw); !isBelow(name) || f.crossesLink(name) {
+			return f.forged(name)
+		}
+	}
+	return f.verifyList(list)
+}
+
+// isPlainName reports whether a name is that of a folder's own entry.
+func isPlainName(name string) bool { return isBelow(name) && name == filepath.Base(name) }
 
 // isBelow reports whether a name is a clean path inside a folder.
 func isBelow(name string) bool {
@@ -47,6 +71,6 @@ func (f *Folder) crossesLink(name string) bool {
 	return false
 }
 
-func (f *Folder) forged(name string) error {
+func (f *layout) forged(name string) error {
 	return processor.Fatal("the commit to %s may not touch %q: tell the operator, because a worker may be compromised", f.path, name)
 }

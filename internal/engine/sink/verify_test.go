@@ -26,7 +26,9 @@ func TestForgedCommitListsTouchNothing(t *testing.T) {
 		}
 		f := planned(t, "job", &pb.FileSink{Folder: dir + "/out", Overwrite: true})
 		list := listed(t, f, written(t, f, "a", "text"))
-		f.overwrite = name != "remove without overwrite"
+		if name == "remove without overwrite" {
+			f.mode = needsEmpty
+		}
 		forge(list)
 		before := tree(t, dir)
 		if err := f.Place(t.Context(), list); !isOf(err, pb.OutcomeClass_OUTCOME_CLASS_FATAL) || tree(t, dir) != before {

@@ -3,6 +3,7 @@ package sink
 import (
 	"bufio"
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -23,22 +24,31 @@ import (
 
 const writeBuffer = 1 << 20
 
-// Writer is the processor.Output of one attempt. It creates a file at the first byte, and has at most one
-// open.
-type Writer struct {
-	folder  *Folder
-	staging string
+// stager stores the files of one attempt in the staging folder. Write adds to the file that was created last.
+type stager interface {
+	io.Writer
+	create(name string) error
+	// end ends the current file, and returns its size in bytes.
+	end() (int64, error)
+	// wait returns once all ended files are durable.
+	wait() error
+	// abandon stops writing. Files that it leaves go with the staging folder.
+	abandon(files []*pb.OutputFile)
+}
+
+// fileWriter is the Writer of a FileTarget. It creates a file at the first byte, and has at most one open.
+type fileWriter struct {
+	folder  *layout
+	staging stager
 	attempt string
-	info    *pb.OutputFile // of the current file
-	file    *os.File       // nil unless the current file is open
-	buffer  *bufio.Writer
-	to      io.WriteCloser   // the buffer, or a compressor in front of it
+	info    *pb.OutputFile   // of the current file
+	to      io.WriteCloser   // the stager, or a compressor in front of it; nil unless the current file is open
 	files   []*pb.OutputFile // all that were created
 }
 
-// Begin starts an attempt's output, if this worker sees the planned folder. The attempt's name must be
-// unique. Staged files have no extension, so that a pattern such as out/**/*.parquet doesn't find them.
-func (f *Folder) Begin(worker, attempt string, splits []*pb.Split) (*Writer, error) {
+// newWriter starts an attempt's output. Staged files have no extension, so that a pattern such as
+// out/**/*.parquet doesn't find them.
+func (f *layout) newWriter(staging stager, worker, attempt string, splits []*pb.Split) (Writer, error) {
 	info := &pb.OutputFile{Aside: attempt, Worker: worker}
 	if f.pattern != "" {
 		if len(splits) != 1 {
@@ -46,12 +56,11 @@ func (f *Folder) Begin(worker, attempt string, splits []*pb.Split) (*Writer, err
 		}
 		info.Name = f.nameOf(splits[0].GetSource())
 	}
-	staging, err := f.find()
-	return &Writer{folder: f, staging: staging, attempt: attempt, info: info}, err
+	return &fileWriter{folder: f, staging: staging, attempt: attempt, info: info}, nil
 }
 
 // beginPartition closes the current file. Further bytes go to a new file, which belongs in a subfolder.
-func (w *Writer) beginPartition(folder string) error {
+func (w *fileWriter) beginPartition(folder string) error {
 	if len(w.files) >= maxPartitions {
 		return w.folder.tooManyPartitions()
 	}
@@ -61,7 +70,7 @@ func (w *Writer) beginPartition(folder string) error {
 }
 
 // Write takes encoded bytes.
-func (w *Writer) Write(p []byte) (int, error) {
+func (w *fileWriter) Write(p []byte) (int, error) {
 	if len(p) == 0 {
 		return 0, nil
 	}
@@ -72,45 +81,36 @@ func (w *Writer) Write(p []byte) (int, error) {
 }
 
 // WriteRecords fails, because an earlier step must encode the records.
-func (w *Writer) WriteRecords(arrow.RecordBatch) error {
+func (w *fileWriter) WriteRecords(arrow.RecordBatch) error {
 	return processor.Fatal("records reached a file sink without an encoding")
 }
 
 // open creates the file, given its first bytes.
-func (w *Writer) open(start []byte) error {
-	if w.file != nil {
+func (w *fileWriter) open(start []byte) error {
+	if w.to != nil {
 		return nil
 	}
-	file, err := w.folder.roots.Create(filepath.Join(w.staging, w.info.GetAside()))
+	err := w.staging.create(w.info.GetAside())
 	if err != nil {
 		return fmt.Errorf("make an output file: %w", err)
 	}
-	w.file, w.files = file, append(w.files, w.info)
-	if w.buffer == nil {
-		w.buffer = bufio.NewWriterSize(nil, writeBuffer)
-	}
-	w.buffer.Reset(file)
-	if w.to = (plain{w.buffer}); w.folder.pattern != "" { // a partition's value may end in .gz too
-		w.to, err = Compressed(w.buffer, w.info.GetName(), start)
+	w.to, w.files = plain{w.staging}, append(w.files, w.info)
+	if w.folder.pattern != "" { // a partition's value may end in .gz too
+		w.to, err = Compressed(w.staging, w.info.GetName(), start)
 	}
 	return err
 }
 
-// close syncs and closes the current file, if it is open.
-func (w *Writer) close() error {
-	if w.file == nil {
+// close ends the current file, if it is open.
+func (w *fileWriter) close() error {
+	if w.to == nil {
 		return nil
 	}
-	file := w.file
-	w.file = nil
-	err := errors.Join(w.to.Close(), w.buffer.Flush(), file.Sync())
-	if stat, failed := file.Stat(); failed == nil {
-		w.info.Bytes = stat.Size()
+	err := w.to.Close()
+	if w.to = nil; err == nil {
+		w.info.Bytes, err = w.staging.end()
 	}
-	if err = errors.Join(err, file.Close()); err != nil {
-		return fmt.Errorf("write %s: %w", filepath.Join(w.staging, w.info.GetAside()), err)
-	}
-	return nil
+	return err
 }
 
 // Compressed returns a writer that compresses as the extension of path says. If start, the first
@@ -133,20 +133,28 @@ type plain struct{ io.Writer }
 // Close has nothing to write.
 func (plain) Close() error { return nil }
 
-// Finish closes the last file, and returns an inline output with an OutputFile for each file, each after its
-// length. The output is nil if nothing was written, unless each input gets a file.
-func (w *Writer) Finish() (*pb.Output, error) {
+// Finish implements Writer. If each input gets a file, an empty output gets one too.
+func (w *fileWriter) Finish() (*pb.Output, error) {
 	if w.folder.pattern != "" {
 		if err := w.open(nil); err != nil {
 			return nil, err
 		}
 	}
-	if err := w.close(); err != nil || len(w.files) == 0 {
+	err := w.close()
+	if err == nil {
+		err = w.staging.wait()
+	}
+	if err != nil || len(w.files) == 0 {
 		w.Abandon()
 		return nil, err
 	}
+	return OutputOf(w.files...)
+}
+
+// OutputOf returns the inline output that tells the commit about an attempt's files: each after its length.
+func OutputOf(files ...*pb.OutputFile) (*pb.Output, error) {
 	out := &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_FILES, Count: 1}
-	for _, file := range w.files {
+	for _, file := range files {
 		encoded, err := proto.Marshal(file)
 		if err != nil {
 			return nil, err
@@ -157,13 +165,54 @@ func (w *Writer) Finish() (*pb.Output, error) {
 	return out, nil
 }
 
-// Abandon removes the files.
-func (w *Writer) Abandon() {
-	if w.file != nil {
-		w.file.Close()
+// Abandon implements Writer.
+func (w *fileWriter) Abandon() {
+	w.staging.abandon(w.files)
+	w.to, w.files = nil, nil
+}
+
+// Begin implements Target.
+func (f *Folder) Begin(_ context.Context, worker, attempt string, splits []*pb.Split) (Writer, error) {
+	staging, err := f.find()
+	if err != nil {
+		return nil, err
 	}
-	for _, file := range w.files {
-		w.folder.roots.RemoveAll(filepath.Join(w.staging, file.GetAside())) // otherwise it goes with the staging folder
+	return f.newWriter(&diskStager{roots: f.roots, folder: staging}, worker, attempt, splits)
+}
+
+// diskStager is the stager of a Folder.
+type diskStager struct {
+	*bufio.Writer
+	roots  files
+	folder string
+	file   *os.File // the last one that was created
+}
+
+func (d *diskStager) create(name string) (err error) {
+	if d.file, err = d.roots.Create(filepath.Join(d.folder, name)); err != nil {
+		return err
 	}
-	w.file, w.files = nil, nil
+	if d.Writer == nil {
+		d.Writer = bufio.NewWriterSize(nil, writeBuffer)
+	}
+	d.Reset(d.file)
+	return nil
+}
+
+func (d *diskStager) end() (int64, error) {
+	err := errors.Join(d.Flush(), d.file.Sync())
+	info, unknown := d.file.Stat()
+	if err = errors.Join(err, unknown, d.file.Close()); err != nil {
+		return 0, fmt.Errorf("write %s: %w", d.file.Name(), err)
+	}
+	return info.Size(), nil
+}
+
+func (d *diskStager) wait() error { return nil }
+
+func (d *diskStager) abandon(files []*pb.OutputFile) {
+	d.file.Close() // it may be nil, or closed
+	for _, file := range files {
+		d.roots.RemoveAll(filepath.Join(d.folder, file.GetAside()))
+	}
 }

@@ -1,0 +1,115 @@
+package sink
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
+)
+
+// files is the part of [roots.Roots] that a Folder uses. Tests wrap it to stop at any change.
+type files interface {
+	CheckWritable(path string) error
+	Real(path string) (string, error)
+	Stat(path string) (fs.FileInfo, error)
+	Lstat(path string) (fs.FileInfo, error)
+	Open(path string) (*os.File, error)
+	ReadDir(path string) ([]fs.DirEntry, error)
+	Create(path string) (*os.File, error)
+	Mkdir(path string) error
+	MkdirAll(path string) error
+	Rename(from, to string) error
+	RemoveAll(path string) error
+}
+
+// Folder is a job's output folder on a file system.
+//
+// The staging folder lies inside the output folder, or beside it if that doesn't exist yet and can appear by
+// one rename. Every change of a commit moves something into or out of the staging folder. The commit ends by
+// removing that, so a late worker can change nothing.
+type Folder struct {
+	layout
+	roots files
+}
+
+// Check fails if the folder is a file, or if it has entries and the job needs it empty. Another job's
+// staging folder counts as an entry, because that job may still run. The job's own doesn't.
+func (f *Folder) Check(context.Context) error {
+	info, err := f.roots.Stat(f.path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		if _, err := f.roots.Lstat(f.path); err == nil {
+			return processor.Fatal("the output folder %s is a broken link: create its target, or choose another folder", f.path)
+		}
+		return nil
+	case err == nil && !info.IsDir():
+		return processor.Fatal("the output folder %s is a file: name a folder", f.path)
+	case err == nil && f.mode != needsEmpty:
+		return nil
+	}
+	entries, err := f.roots.ReadDir(f.path)
+	if err != nil {
+		return f.unusable("can't be used", err)
+	}
+	for _, entry := range entries {
+		if !strings.HasPrefix(entry.Name()+".", f.hidden()+".") {
+			return f.notEmpty(entry.Name())
+		}
+	}
+	return nil
+}
+
+// unusable describes an error of the folder. Another worker may retry if the folder is outside this
+// worker's roots.
+func (f *Folder) unusable(what string, err error) error {
+	var outside *roots.Outside
+	switch {
+	case errors.As(err, &outside) && filepath.IsAbs(f.path):
+		outside.Path = f.path
+		return processor.InputGone("the output folder: %v", outside)
+	case errors.Is(err, syscall.ENOSPC):
+		return fmt.Errorf("the output folder: %w", err)
+	}
+	if at, is := errors.AsType[*fs.PathError](err); is {
+		err = at.Err
+	}
+	return processor.Fatal("the output folder %s %s: %v", f.path, what, err)
+}
+
+// CheckInputs fails if overwriting the folder would remove an input file.
+func (f *Folder) CheckInputs(fragments []*pb.Fragment) error {
+	if !f.mode.removes() {
+		return nil
+	}
+	folder, err := filepath.Abs(f.path)
+	if err != nil {
+		return fmt.Errorf("the output folder: %w", err)
+	}
+	if real, err := f.roots.Real(folder); err == nil {
+		folder = real
+	}
+	inside := func(path string) bool { return strings.HasPrefix(path, strings.TrimSuffix(folder, "/")+"/") }
+	for _, fragment := range fragments {
+		path := fragment.GetPath()
+		if location.IsURL(path) {
+			continue
+		}
+		if real, err := f.roots.Real(filepath.Dir(path)); err == nil {
+			path = filepath.Join(real, filepath.Base(path))
+		}
+		target, err := f.roots.Real(path) // a link elsewhere may lead there
+		if inside(path) || err == nil && inside(target) {
+			return f.holdsInput(fragment.GetPath())
+		}
+	}
+	return nil
+}

@@ -1,0 +1,169 @@
+package sink
+
+import (
+	"cmp"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+const (
+	// stagingPrefix begins the staging folder's name. Readers of data folders skip such names.
+	stagingPrefix = "_millrace-"
+	// SuccessMark is the file that appears once all output files are in place. It is empty, because Polars
+	// would read it as data otherwise. It also begins the name of a job's receipt: see layout.receipt.
+	SuccessMark = "_SUCCESS"
+)
+
+// mode says what a commit does with a folder's previous files.
+type mode int
+
+const (
+	needsEmpty mode = iota
+	overwrites
+	appends
+	overwritesPartitions
+)
+
+func modeOf(files *pb.FileSink) mode {
+	switch {
+	case files.GetAppend():
+		return appends
+	case files.GetOverwritePartitions():
+		return overwritesPartitions
+	case files.GetOverwrite():
+		return overwrites
+	}
+	return needsEmpty
+}
+
+// shares reports whether the folder also holds the results of other jobs, which may commit at the same time.
+func (m mode) shares() bool { return m == appends || m == overwritesPartitions }
+
+// removes reports whether the commit removes previous files.
+func (m mode) removes() bool { return m == overwrites || m == overwritesPartitions }
+
+// layout has the rules that folders and buckets share: the names of a job's files, and which other files its
+// commit may touch. It does no I/O.
+type layout struct {
+	path        string
+	mode        mode
+	job         string // the job's ID and its retry number
+	extension   string
+	marker      string                 // see Target.Mark
+	partitionBy []string               // the columns that name subfolders
+	pattern     string                 // names files after their inputs; empty for numbered files
+	inputs      string                 // the common folder of all inputs, if there is a pattern
+	replaceable func(name string) bool // may be nil
+}
+
+func layoutOf(job *pb.JobContext) layout {
+	files, name := job.GetSpec().GetSink().GetFiles(), job.GetJobId()
+	if n := job.GetRetry(); n > 0 { // a retry's cleanup must not touch the next retry's files
+		name = fmt.Sprintf("%s-retry-%d", name, n)
+	}
+	return layout{
+		path:        files.GetFolder(),
+		mode:        modeOf(files),
+		job:         name,
+		extension:   cmp.Or(extensions[job.GetPlan().GetResultFormat()], ".txt"),
+		marker:      job.GetPlan().GetSinkMarker(),
+		pattern:     files.GetName(),
+		partitionBy: files.GetPartitionBy(),
+		inputs:      job.GetPlan().GetInputFolder(),
+	}
+}
+
+// AllowReplacing implements FileTarget.
+func (f *layout) AllowReplacing(allowed func(name string) bool) { f.replaceable = allowed }
+
+// mayReplace reports whether an output file may take the place of a previous file with its name.
+func (f *layout) mayReplace(name string) bool {
+	if f.pattern == "" {
+		return false
+	}
+	return f.mode == overwrites || f.replaceable != nil && f.replaceable(name)
+}
+
+// hidden returns the staging folder's name.
+func (f *layout) hidden() string { return stagingPrefix + f.job }
+
+// receipt returns the name of an empty file that tells this job's success mark from another job's. It is ""
+// if the output files do that: their names have the job's ID, or are new to a shared folder.
+func (f *layout) receipt(list *pb.CommitList) string {
+	if f.mode.shares() || len(list.GetFiles()) > 0 && f.pattern == "" {
+		return ""
+	}
+	return SuccessMark + "-" + f.job
+}
+
+// proof returns the files that show that this job's commit is complete, if a success mark is found after them.
+func (f *layout) proof(list *pb.CommitList) []*pb.OutputFile {
+	if receipt := f.receipt(list); receipt != "" {
+		return []*pb.OutputFile{{Name: receipt}}
+	}
+	return list.GetFiles()
+}
+
+func (f *layout) notEmpty(held string) error {
+	if strings.HasPrefix(held, stagingPrefix) && !strings.HasSuffix(held, beforeSuffix) {
+		held += ", the files of a job that still runs or can be retried"
+	}
+	return processor.Fatal("the output folder %s is not empty (it holds %s): choose another, or replace its files with the job's sink.files.overwrite, "+
+		"or add to them with the job's sink.files.append", f.path, held)
+}
+
+func (f *layout) taken(name string) error {
+	return processor.Fatal("the output folder %s already holds %s, which this job may not replace: remove it, or choose another folder or name", f.path, name)
+}
+
+func (f *layout) holdsInput(input string) error {
+	return processor.Fatal("the output folder %s holds %s, which is input: overwriting would remove it; name another folder", f.path, input)
+}
+
+var extensions = map[pb.Format]string{
+	pb.Format_FORMAT_CSV: ".csv", pb.Format_FORMAT_JSON: ".jsonl", pb.Format_FORMAT_PARQUET: ".parquet", pb.Format_FORMAT_ARROW: ".arrows",
+}
+
+// names numbers the files, unless they are named after their inputs. It returns a map with true for each
+// file, and false for each parent folder.
+func (f *layout) names(files []*pb.OutputFile) (map[string]bool, error) {
+	names := make(map[string]bool, len(files))
+	for i, file := range files {
+		if f.pattern == "" {
+			file.Name = filepath.Join(file.GetName(), f.partName(i, len(files)))
+		}
+		if _, taken := names[file.GetName()]; taken || !filepath.IsLocal(file.GetName()) {
+			return nil, processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())
+		}
+		names[file.GetName()] = true
+		for folder := filepath.Dir(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
+			names[folder] = false
+		}
+	}
+	return names, nil
+}
+
+// partName returns the name of file i of n. The names sort in order.
+func (f *layout) partName(i, n int) string {
+	return fmt.Sprintf("part-%s-%0*d%s", f.job, max(5, len(strconv.Itoa(n-1))), i, f.extension)
+}
+
+// cleared returns the subfolders whose previous files the commit removes, in order. "" is the whole folder.
+func (f *layout) cleared(files []*pb.OutputFile) (folders []string) {
+	if !f.mode.shares() {
+		return []string{""}
+	}
+	if f.mode == overwritesPartitions {
+		for _, file := range files {
+			folders = append(folders, filepath.Dir(file.GetName())+"/")
+		}
+	}
+	slices.Sort(folders)
+	return slices.Compact(folders)
+}

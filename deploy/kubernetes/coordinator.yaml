@@ -1,6 +1,6 @@
 # The coordinator. Jobs and results are on its volume, so that a new pod goes on
 # where the old one was; workers come back by themselves. For a stand-by that takes
-# over within 2 s name a bucket in MILLRACE_STORE (s3://, gs://, azblob://), and
+# over within 2 s name a bucket in MILLRACE_STORE (s3://, gs://, az://), and
 # set replicas to 2: of several coordinators with one store one leads.
 apiVersion: apps/v1
 kind: StatefulSet

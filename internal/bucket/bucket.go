@@ -33,7 +33,7 @@ type Object struct {
 type Bucket interface {
 	// List yields the objects whose keys begin with prefix and sort after `after`, in byte order. It omits
 	// the markers that some tools write for folders. With oneLevel, it yields a folder in place of all keys
-	// that have a slash after the prefix.
+	// that have a slash after the prefix, if the folder's own key sorts after `after`.
 	List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[Object, error]
 	// Stat describes an object. If there is none, the error matches fs.ErrNotExist.
 	Stat(ctx context.Context, key string) (Object, error)
@@ -86,7 +86,10 @@ type Settings struct {
 	Region   string // of S3
 	Profile  string // of S3
 	Account  string // of Azure
-	// CheckRedirect may refuse the URL to which a web server redirects. If it is nil, all are followed. The
-	// clients of buckets follow no redirect to another host.
+	// Store says that the bucket is a cluster's store, on which elections depend. Its requests never wait
+	// for others, and are retried for about a second.
+	Store bool
+	// CheckRedirect may refuse the URL, without its query, to which a web server redirects. If it is nil,
+	// all are followed, except from https to http. The clients of buckets follow no redirect.
 	CheckRedirect func(url string) error
 }

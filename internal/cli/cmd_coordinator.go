@@ -111,7 +111,7 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 }
 
 func (o *coordinatorOptions) jobFlags(f settings.Flags) {
-	f.Text(&o.config.Store, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or azblob://…")
+	f.Text(&o.config.Store, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or az://…")
 	defaults, c := ledger.DefaultConfig(), &o.config.Coordinator
 	c.KeepFor, c.KeepJobs, c.MaxJobs, c.MaxUpload = time.Hour, defaults.KeepJobs, defaults.MaxJobs, coordinator.DefaultMaxUpload
 	c.WaitForWorker = defaults.WaitForWorker

@@ -39,7 +39,7 @@ func open(t testing.TB, location string) store.Store {
 }
 
 func TestStores(t *testing.T) {
-	eachStore(t, func(t *testing.T, location string) { storetest.Run(t, open(t, location), partBytes+12345) })
+	eachStore(t, func(t *testing.T, location string) { storetest.Run(t, open(t, location), 8<<20+12345) })
 }
 
 func TestInvalidLocations(t *testing.T) {
@@ -48,14 +48,14 @@ func TestInvalidLocations(t *testing.T) {
 	for location, want := range map[string]string{
 		"":                                    "no name",
 		"/nowhere/at/all":                     "no such file",
-		"s4://bucket":                         "s3://, gs:// or azblob://",
+		"s4://bucket":                         "s3://, gs:// or az://",
 		"s3://":                               "name is missing",
 		"s3://bucket/a//b":                    "slashes",
 		"s3://user:hunter2@bucket":            "remove the credentials",
-		"s3://user:hunter2@%zz":               "invalid URL",
-		"s3://bucket?sig=hunter2":             `no parameter "sig", only endpoint and region`,
+		"s3://user:hunter2@%zz":               "remove the credentials",
+		"s3://bucket?sig=hunter2":             `no parameter "sig", only endpoint, region, profile`,
 		"s3://bucket?endpoint=localhost:9000": "an endpoint is a URL",
-		"azblob://bucket":                     "AZURE_STORAGE_ACCOUNT",
+		"az://bucket":                         "AZURE_STORAGE_ACCOUNT",
 	} {
 		_, err := Store(t.Context(), location)
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hunter2") {
@@ -85,7 +85,7 @@ func TestOnlyBucketsCrossANetwork(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer folder.Close()
-	for s, want := range map[store.Store]bool{folder: false, &bucket{}: true} {
+	for s, want := range map[store.Store]bool{folder: false, inBucket{}: true} {
 		if store.CrossesNetwork(s) != want || store.CrossesNetwork(store.Under(s, "a")) != want {
 			t.Errorf("%T: want %v", s, want)
 		}

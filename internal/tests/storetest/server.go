@@ -1,19 +1,14 @@
 package storetest
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"net"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
 	"testing"
 	"time"
-
-	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -22,9 +17,10 @@ import (
 type emulator struct {
 	program      string
 	args         func(port, dir string) []string
-	env          []string                         // for the server and its clients
-	createBucket func(endpoint, dir string) error // creates the bucket
-	url          string                           // the bucket's URL, with %s for the endpoint
+	env          []string // for the server and its clients
+	createBucket func(endpoint, name string) (objects, error)
+	// A client learns the endpoint, for which %s stands, from a URL's settings or from the environment.
+	settings, endpointEnv string
 }
 
 // Azurite's well-known development account and key.
@@ -44,60 +40,47 @@ var emulators = map[string]emulator{
 			"MINIO_ROOT_USER=user", "MINIO_ROOT_PASSWORD=password", "MINIO_BROWSER=off", "MINIO_UPDATE=off",
 			"AWS_ACCESS_KEY_ID=user", "AWS_SECRET_ACCESS_KEY=password",
 		},
-		createBucket: func(_, dir string) error { return os.MkdirAll(filepath.Join(dir, "data", "bucket"), 0o700) },
-		url:          "s3://bucket?endpoint=%s",
+		createBucket: createS3,
+		settings:     "?endpoint=%s",
+		endpointEnv:  "AWS_ENDPOINT_URL=%s",
 	},
 	"gs": {
 		program: "fake-gcs-server",
 		args: func(port, _ string) []string {
 			return []string{"-backend", "memory", "-scheme", "http", "-host", "127.0.0.1", "-port", port, "-external-url", "http://127.0.0.1:" + port}
 		},
-		createBucket: func(endpoint, _ string) error {
-			resp, err := http.Post(endpoint+"/storage/v1/b", "application/json", strings.NewReader(`{"name":"bucket"}`))
-			if err == nil {
-				err = resp.Body.Close()
-			}
-			return err
-		},
-		url: "gs://bucket?endpoint=%s",
+		createBucket: createGoogle,
+		settings:     "?endpoint=%s",
+		endpointEnv:  "STORAGE_EMULATOR_HOST=%s",
 	},
-	"azblob": {
+	"az": {
 		program: "azurite-blob",
 		args: func(port, dir string) []string {
 			return []string{"--blobHost", "127.0.0.1", "--blobPort", port, "--location", dir, "--silent", "--skipApiVersionCheck", "--disableTelemetry"}
 		},
-		env: []string{"AZURE_STORAGE_KEY=" + azuriteKey},
-		createBucket: func(endpoint, _ string) error {
-			key, err := container.NewSharedKeyCredential(azuriteAccount, azuriteKey)
-			if err != nil {
-				return err
-			}
-			c, err := container.NewClientWithSharedKeyCredential(endpoint+"/"+azuriteAccount+"/bucket", key, nil)
-			if err == nil {
-				_, err = c.Create(context.Background(), nil)
-			}
-			return err
-		},
-		url: "azblob://bucket?account=" + azuriteAccount + "&endpoint=%s/" + azuriteAccount,
+		env:          []string{"AZURE_STORAGE_ACCOUNT=" + azuriteAccount, "AZURE_STORAGE_KEY=" + azuriteKey},
+		createBucket: createAzure,
+		settings:     "?account=" + azuriteAccount + "&endpoint=%s/" + azuriteAccount,
+		endpointEnv:  "AZURE_STORAGE_SERVICE_ENDPOINT=%s/" + azuriteAccount,
 	},
 }
 
 // Schemes lists the URL schemes that have an emulator.
-var Schemes = []string{"azblob", "gs", "s3"}
+var Schemes = []string{"az", "gs", "s3"}
 
 // Server is an emulator with one bucket, on loopback.
 type Server struct {
 	emulator
-	path, dir, address string
-	process            *exec.Cmd
-	ended              chan struct{} // closed when the process has ended
+	scheme, path, dir, address string
+	process                    *exec.Cmd
+	ended                      chan struct{} // closed when the process has ended
 }
 
 // NewServer starts an emulator. It skips the test if the program is not installed.
 func NewServer(t testing.TB, scheme string) *Server {
 	t.Helper()
 	longtest.Skip(t)
-	s := &Server{emulator: emulators[scheme]}
+	s := &Server{emulator: emulators[scheme], scheme: scheme}
 	var err error
 	if s.path, err = find(s.program); err != nil {
 		t.Skipf("SKIPPED: there is no %s: run scripts/servers", s.program)
@@ -109,7 +92,10 @@ func NewServer(t testing.TB, scheme string) *Server {
 }
 
 // URL returns the bucket's URL.
-func (s *Server) URL() string { return fmt.Sprintf(s.url, "http://"+s.address) }
+func (s *Server) URL() string { return s.scheme + "://bucket" + fmt.Sprintf(s.settings, s.Endpoint()) }
+
+// Endpoint returns the emulator's own URL.
+func (s *Server) Endpoint() string { return "http://" + s.address }
 
 // Env returns the environment variables that the bucket's clients need.
 func (s *Server) Env() []string { return s.env }
@@ -138,7 +124,8 @@ func (s *Server) begin() error {
 	if err := s.Start(); err != nil {
 		return err
 	}
-	return s.createBucket("http://"+s.address, s.dir)
+	_, err = s.createBucket(s.Endpoint(), "bucket")
+	return err
 }
 
 // Start starts the server. After Kill, it reuses the address and the data folder.

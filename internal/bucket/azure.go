@@ -1,0 +1,262 @@
+package bucket
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/Azure/azure-sdk-for-go/sdk/azcore"
+	"github.com/Azure/azure-sdk-for-go/sdk/azcore/policy"
+	"github.com/Azure/azure-sdk-for-go/sdk/azcore/streaming"
+	"github.com/Azure/azure-sdk-for-go/sdk/azidentity"
+	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blob"
+	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blockblob"
+	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
+)
+
+// copyPollInterval is the pause between two questions about a pending copy.
+const copyPollInterval = 200 * time.Millisecond
+
+// azure is the client for Azure Blob Storage.
+type azure struct {
+	*container.Client
+	signed bool
+}
+
+func (a azure) signs() bool { return a.signed }
+
+// openAzure takes account, endpoint and credentials from where the Azure command line takes them.
+func openAzure(name string, s Settings, t transport) (connector, error) {
+	options := &container.ClientOptions{ClientOptions: policy.ClientOptions{Transport: t.client(), Retry: policy.RetryOptions{MaxRetries: -1}}}
+	connection := os.Getenv("AZURE_STORAGE_CONNECTION_STRING")
+	sameAccount := s.Account == "" || strings.Contains(connection+";", "AccountName="+s.Account+";")
+	if connection != "" && sameAccount && s.Endpoint == "" {
+		c, err := container.NewClientFromConnectionString(connection, name, options)
+		if err != nil { // the error may contain a secret
+			return nil, errors.New("AZURE_STORAGE_CONNECTION_STRING can't be read")
+		}
+		return signedAzure(c), nil
+	}
+	account := cmp.Or(s.Account, os.Getenv("AZURE_STORAGE_ACCOUNT"))
+	if account == "" {
+		return nil, errors.New("the storage account is missing: set AZURE_STORAGE_ACCOUNT, or add ?account=NAME to the data root or store")
+	}
+	endpoint, err := parseEndpoint(cmp.Or(s.Endpoint, accountEnv(account, "AZURE_STORAGE_SERVICE_ENDPOINT"), "https://"+account+".blob.core.windows.net"))
+	if err != nil {
+		return nil, err
+	}
+	address := endpoint.JoinPath(name)
+	if secret := accountEnv(account, "AZURE_STORAGE_KEY"); secret != "" {
+		key, err := container.NewSharedKeyCredential(account, secret)
+		if err != nil {
+			return nil, errors.New("AZURE_STORAGE_KEY is not a valid storage account key")
+		}
+		c, err := container.NewClientWithSharedKeyCredential(address.String(), key, options)
+		return signedAzure(c), err
+	}
+	if token := accountEnv(account, "AZURE_STORAGE_SAS_TOKEN"); token != "" {
+		address.RawQuery = strings.TrimPrefix(strings.TrimSpace(token), "?")
+		c, err := container.NewClientWithNoCredential(address.String(), options)
+		return signedAzure(c), err
+	}
+	return func(ctx context.Context) (client, error) { return azureLogin(ctx, address, options) }, nil
+}
+
+// accountEnv returns an environment variable, unless the environment describes another account.
+func accountEnv(account, name string) string {
+	if cmp.Or(os.Getenv("AZURE_STORAGE_ACCOUNT"), account) != account {
+		return ""
+	}
+	return os.Getenv(name)
+}
+
+func signedAzure(c *container.Client) connector {
+	return func(context.Context) (client, error) { return azure{c, true}, nil }
+}
+
+// azureLogin uses a service principal, the machine's identity or `az login`. Without these, or without TLS,
+// requests are unsigned.
+func azureLogin(ctx context.Context, address *url.URL, options *container.ClientOptions) (client, error) {
+	if address.Scheme == "https" {
+		identity, err := azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{
+			ClientOptions: policy.ClientOptions{Transport: loginClient, Retry: options.Retry},
+		})
+		if err == nil {
+			_, err = identity.GetToken(ctx, policy.TokenRequestOptions{Scopes: []string{"https://storage.azure.com/.default"}})
+		}
+		if err == nil {
+			c, err := container.NewClient(address.String(), identity, options)
+			return azure{c, true}, err
+		}
+		if os.Getenv("AZURE_CLIENT_ID") != "" || ctx.Err() != nil {
+			return nil, azureFailure(err)
+		}
+	}
+	c, err := container.NewClientWithNoCredential(address.String(), options)
+	return azure{c, false}, err
+}
+
+// azureFailure reduces the SDK's multi-line errors to their status and code.
+func azureFailure(err error) error {
+	if resp, ok := errors.AsType[*azcore.ResponseError](err); ok {
+		return responseFailure(resp.StatusCode, resp.ErrorCode, "")
+	}
+	if login, ok := errors.AsType[*azidentity.AuthenticationFailedError](err); ok && login.RawResponse != nil {
+		return loginFailure(login.RawResponse.StatusCode, "")
+	}
+	return err
+}
+
+// valueOf returns an optional field of the SDK, or its zero value.
+func valueOf[T any](p *T) T { return *cmp.Or(p, new(T)) }
+
+// optional returns nil for an empty parameter, which the SDK then omits.
+func optional(s string) *string {
+	if s == "" {
+		return nil
+	}
+	return &s
+}
+
+// metadataValue ignores the case of names, in which listings and headers differ.
+func metadataValue(metadata map[string]*string, name string) string {
+	for key, value := range metadata {
+		if strings.EqualFold(key, name) {
+			return valueOf(value)
+		}
+	}
+	return ""
+}
+
+// isAzureFolder recognizes the folders of a hierarchical namespace, which look like empty objects.
+func isAzureFolder(metadata map[string]*string) bool {
+	return strings.EqualFold(metadataValue(metadata, "hdi_isfolder"), "true")
+}
+
+func azureVersion(etag *azcore.ETag) string { return unquote(string(valueOf(etag))) }
+
+func azureObjects(items []*container.BlobItem) (page []Object) {
+	for _, o := range items {
+		if p := valueOf(o.Properties); !isAzureFolder(o.Metadata) {
+			page = append(page, Object{Key: valueOf(o.Name), Size: valueOf(p.ContentLength), Modified: valueOf(p.LastModified), Version: azureVersion(p.ETag)})
+		}
+	}
+	return page
+}
+
+func (a azure) list(ctx context.Context, q listing) ([]Object, string, error) {
+	include := container.ListBlobsInclude{Metadata: true}
+	if q.delimiter == "" {
+		resp, err := a.NewListBlobsFlatPager(&container.ListBlobsFlatOptions{
+			Prefix: optional(q.prefix), StartFrom: optional(q.after), Marker: optional(q.token), Include: include,
+		}).NextPage(ctx)
+		return azureObjects(valueOf(resp.Segment).BlobItems), valueOf(resp.NextMarker), azureFailure(err)
+	}
+	resp, err := a.NewListBlobsHierarchyPager(q.delimiter, &container.ListBlobsHierarchyOptions{
+		Prefix: optional(q.prefix), StartFrom: optional(q.after), Marker: optional(q.token), Include: include,
+	}).NextPage(ctx)
+	page := azureObjects(valueOf(resp.Segment).BlobItems)
+	for _, folder := range valueOf(resp.Segment).BlobPrefixes {
+		page = append(page, Object{Key: valueOf(folder.Name), Folder: true})
+	}
+	return page, valueOf(resp.NextMarker), azureFailure(err)
+}
+
+func (a azure) stat(ctx context.Context, key string) (Object, string, error) {
+	p, err := a.NewBlobClient(key).GetProperties(ctx, nil)
+	if isAzureFolder(p.Metadata) {
+		err = &failure{class: missing}
+	}
+	o := Object{Key: key, Size: valueOf(p.ContentLength), Modified: valueOf(p.LastModified), Version: azureVersion(p.ETag)}
+	return o, metadataValue(p.Metadata, writerKey), azureFailure(err)
+}
+
+func (a azure) get(ctx context.Context, o Object, offset, length int64) (response, error) {
+	options := &blob.DownloadStreamOptions{Range: blob.HTTPRange{Offset: offset, Count: max(length, 0)}}
+	if o.Version != "" {
+		etag := azcore.ETag(strconv.Quote(o.Version))
+		options.AccessConditions = &blob.AccessConditions{ModifiedAccessConditions: &blob.ModifiedAccessConditions{IfMatch: &etag}}
+	}
+	resp, err := a.NewBlobClient(o.Key).DownloadStream(ctx, options)
+	return response{resp.Body, azureVersion(resp.ETag), valueOf(resp.ContentRange), *cmp.Or(resp.ContentLength, new(int64(-1)))}, azureFailure(err)
+}
+
+// ifAbsent is the condition that no object has the name.
+func ifAbsent() *blob.AccessConditions {
+	return &blob.AccessConditions{ModifiedAccessConditions: &blob.ModifiedAccessConditions{IfNoneMatch: new(azcore.ETagAny)}}
+}
+
+func azureBody(data []byte) io.ReadSeekCloser { return streaming.NopCloser(bytes.NewReader(data)) }
+
+func (a azure) put(ctx context.Context, u upload, data []byte) error {
+	_, err := a.NewBlockBlobClient(u.key).Upload(ctx, azureBody(data), &blockblob.UploadOptions{
+		Metadata:         map[string]*string{writerKey: &u.writerID},
+		AccessConditions: ifAbsent(),
+	})
+	return azureFailure(err)
+}
+
+func (a azure) begin(context.Context, upload) (string, error) { return "", nil }
+
+// putPart stages a block. Concurrent uploads to one name share its staged blocks, so each block ID starts
+// with the writer ID.
+func (a azure) putPart(ctx context.Context, u upload, n int, data []byte, _ bool) (string, error) {
+	block := base64.StdEncoding.EncodeToString(fmt.Appendf(nil, "%s%06d", u.writerID, n))
+	_, err := a.NewBlockBlobClient(u.key).StageBlock(ctx, block, azureBody(data), nil)
+	return block, azureFailure(err)
+}
+
+func (a azure) finish(ctx context.Context, u upload, blocks []string) error {
+	_, err := a.NewBlockBlobClient(u.key).CommitBlockList(ctx, blocks, &blockblob.CommitBlockListOptions{
+		Metadata:         map[string]*string{writerKey: &u.writerID},
+		AccessConditions: ifAbsent(),
+	})
+	return azureFailure(err)
+}
+
+// abort does nothing: Azure drops uncommitted blocks after a week.
+func (a azure) abort(context.Context, upload) error { return nil }
+
+// copy starts a copy, or polls the one with the ID.
+func (a azure) copy(ctx context.Context, from, to, id string) (string, error) {
+	target := a.NewBlobClient(to)
+	if id == "" {
+		resp, err := target.StartCopyFromURL(ctx, a.NewBlobClient(from).URL(), nil)
+		if err != nil {
+			return "", azureFailure(err)
+		}
+		return copyProgress(valueOf(resp.CopyID), valueOf(resp.CopyStatus))
+	}
+	sleep(ctx, copyPollInterval)
+	p, err := target.GetProperties(ctx, nil)
+	if err != nil {
+		return id, azureFailure(err)
+	} else if valueOf(p.CopyID) != id {
+		return "", &failure{class: transient, text: "another writer has replaced the copy"}
+	}
+	return copyProgress(id, valueOf(p.CopyStatus))
+}
+
+func copyProgress(id string, status blob.CopyStatusType) (string, error) {
+	switch {
+	case status == blob.CopyStatusTypeSuccess:
+		return "", nil
+	case status == blob.CopyStatusTypePending && id != "":
+		return id, nil
+	}
+	return "", &failure{class: refused, text: fmt.Sprintf("the copy has the status %q: run the job again", status)}
+}
+
+func (a azure) remove(ctx context.Context, keys []string) error {
+	_, err := a.NewBlobClient(keys[0]).Delete(ctx, nil)
+	return azureFailure(err)
+}

@@ -1,0 +1,70 @@
+package bucket
+
+import (
+	"context"
+	"slices"
+	"sync"
+)
+
+// The bounds of a budget.
+const (
+	maxRequests = 4 * Requests
+	minRequests = 4
+)
+
+// budget limits the requests that await one bucket's answer. Like TCP's congestion window, it halves when
+// the server throttles, and grows by one for each full budget of other answers. Each bucket has its own, so
+// one that is down delays no other.
+type budget struct {
+	mu      sync.Mutex
+	limit   float64
+	running int
+	// round counts the halvings. Requests that were sent before the last one don't cause another.
+	round   int
+	waiting []chan int // oldest first; each gets the round when its request may start
+}
+
+// acquire waits until a request may start. The caller passes the result to release.
+func (b *budget) acquire(ctx context.Context) (round int, err error) {
+	turn := make(chan int, 1)
+	b.mu.Lock()
+	b.waiting = append(b.waiting, turn)
+	b.admit()
+	b.mu.Unlock()
+	select {
+	case round = <-turn:
+		return round, nil
+	case <-ctx.Done():
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if i := slices.Index(b.waiting, turn); i >= 0 {
+		b.waiting = slices.Delete(b.waiting, i, i+1)
+	} else {
+		b.running--
+		b.admit()
+	}
+	return 0, ctx.Err()
+}
+
+func (b *budget) release(round int, throttled bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	switch {
+	case !throttled:
+		b.limit = min(b.limit+1/b.limit, maxRequests)
+	case round == b.round:
+		b.limit = max(b.limit/2, minRequests)
+		b.round++
+	}
+	b.running--
+	b.admit()
+}
+
+func (b *budget) admit() {
+	for len(b.waiting) > 0 && b.running < int(b.limit) {
+		b.waiting[0] <- b.round
+		b.waiting = b.waiting[1:]
+		b.running++
+	}
+}

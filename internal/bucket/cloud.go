@@ -1,0 +1,244 @@
+package bucket
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"iter"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+)
+
+// client is one cloud's protocol. Its methods don't retry: cloud does.
+type client interface {
+	// signs reports whether the client has found credentials.
+	signs() bool
+	// list returns one page of a listing, and the token of the next page, if there is one.
+	list(ctx context.Context, q listing) (page []Object, next string, err error)
+	stat(ctx context.Context, key string) (o Object, writerID string, err error)
+	// get requests a range of o.Version, or of any version if that is empty. The length is not 0.
+	get(ctx context.Context, o Object, offset, length int64) (response, error)
+
+	// put creates an object in one request, unless it exists.
+	put(ctx context.Context, u upload, data []byte) error
+	// begin starts a multipart upload, and returns its ID.
+	begin(ctx context.Context, u upload) (string, error)
+	// putPart sends part n, counted from 0, and returns its ID. All parts but the last have partBytes.
+	putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error)
+	// finish creates the object from the parts.
+	finish(ctx context.Context, u upload, parts []string) error
+	abort(ctx context.Context, u upload) error
+
+	// copy starts a copy, or continues that of the token. It returns the token for the next call, also
+	// with an error. The copy is complete if there is neither.
+	copy(ctx context.Context, from, to, token string) (string, error)
+	// remove deletes at most service.maxDeletes objects.
+	remove(ctx context.Context, keys []string) error
+}
+
+// listing is the request for one page. A server may ignore `after`.
+type listing struct{ prefix, after, delimiter, token string }
+
+const (
+	// metadataTimeout is how long a client without other credentials waits for those of the machine.
+	// Outside a cloud there is no answer, and the bucket may be public.
+	metadataTimeout = time.Second
+	// loginTimeout limits a request for a token.
+	loginTimeout = 30 * time.Second
+)
+
+// cloud implements Bucket on top of a client.
+type cloud struct {
+	*server
+	service service
+
+	connect    connector
+	connecting chan struct{} // a lock that a context can give up on
+	current    atomic.Pointer[client]
+	checked    atomic.Bool // a 404 is known to be about the object, and not about the bucket
+}
+
+// client returns the current client. It looks for credentials if there is none, or only the rejected one.
+func (b *cloud) client(ctx context.Context, rejected *client) (*client, error) {
+	if c := b.current.Load(); c != rejected {
+		return c, nil
+	}
+	select {
+	case b.connecting <- struct{}{}:
+		defer func() { <-b.connecting }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	if b.current.Load() == rejected {
+		c, err := b.connect(ctx)
+		if err != nil {
+			return nil, err
+		}
+		b.current.Store(&c)
+	}
+	return b.current.Load(), nil
+}
+
+// authorized runs a request. If the server rejects the credentials, it looks for them again and repeats the
+// request once: a tool may have renewed their file, or the metadata service may have been slow.
+func (b *cloud) authorized(ctx context.Context, request func(client) error) (err error) {
+	var c *client
+	for range 2 {
+		if c, err = b.client(ctx, c); err != nil {
+			return err
+		}
+		err = request(*c)
+		if is(err, denied) && (*c).signs() {
+			return err
+		} else if !is(err, denied) && !is(err, badCredentials) {
+			return b.checkBucket(ctx, *c, err)
+		}
+	}
+	if !(*c).signs() {
+		return &failure{class: noCredentials, text: classify(err).text}
+	}
+	return err
+}
+
+// checkBucket passes on a request's result, unless a missing object turns out to be a missing bucket. Not
+// every 404 says which it is.
+func (b *cloud) checkBucket(ctx context.Context, c client, result error) error {
+	if is(result, missing) && !b.checked.Load() {
+		_, _, err := c.list(ctx, listing{prefix: b.location.Key, delimiter: "/"})
+		if is(err, noBucket) || is(err, missing) {
+			return &failure{class: noBucket}
+		}
+	}
+	if result == nil || is(result, missing) {
+		b.checked.Store(true)
+	}
+	return result
+}
+
+// do runs a request about a key, with credentials and retries.
+func (b *cloud) do(ctx context.Context, key string, request func(client) error) error {
+	return b.retry(ctx, key, func() error { return b.authorized(ctx, request) })
+}
+
+// List implements Bucket.
+func (b *cloud) List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[Object, error] {
+	return func(yield func(Object, error) bool) {
+		q := listing{prefix: prefix, after: after}
+		if oneLevel {
+			q.delimiter = "/"
+		}
+		for last := ""; ; {
+			page, next, err := b.page(ctx, q)
+			if err != nil {
+				yield(Object{}, err)
+				return
+			}
+			for _, o := range page {
+				if o.Key < last { // a caller that continues after a key would miss objects
+					text := fmt.Sprintf("the bucket doesn't list objects in the order of their names: %s comes after %s", o.Key, last)
+					yield(Object{}, b.report(prefix, &failure{class: refused, text: text}))
+					return
+				}
+				if o.Key > max(last, after) && !yield(o, nil) {
+					return
+				}
+				last = o.Key
+			}
+			if q.token = next; next == "" {
+				return
+			}
+		}
+	}
+}
+
+// page returns one page of a listing, without folder markers.
+func (b *cloud) page(ctx context.Context, q listing) (page []Object, next string, err error) {
+	err = b.do(ctx, q.prefix, func(c client) (err error) {
+		page, next, err = c.list(ctx, q)
+		if is(err, missing) {
+			return &failure{class: noBucket}
+		} else if next != "" && next == q.token {
+			return &failure{class: refused, text: "the server repeats a page of the listing"}
+		}
+		return err
+	})
+	page = slices.DeleteFunc(page, func(o Object) bool { return isMarker(o) || !strings.HasPrefix(o.Key, q.prefix) })
+	// Servers send folders apart from objects. A store lists no folders, and its check at startup must see
+	// the server's own order.
+	if !b.isStore {
+		slices.SortFunc(page, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
+	}
+	return page, next, err
+}
+
+// isMarker reports whether an object stands for a folder, as those of web consoles and Hadoop do.
+func isMarker(o Object) bool {
+	byHadoop := o.Size == 0 && strings.HasSuffix(o.Key, "_$folder$")
+	return !o.Folder && (byHadoop || isFolderKey(o.Key))
+}
+
+func isFolderKey(key string) bool { return key == "" || strings.HasSuffix(key, "/") }
+
+// Stat implements Bucket.
+func (b *cloud) Stat(ctx context.Context, key string) (o Object, err error) {
+	if isFolderKey(key) {
+		return o, b.report(key, &failure{class: missing})
+	}
+	err = b.do(ctx, key, func(c client) (err error) {
+		o, _, err = c.stat(ctx, key)
+		return err
+	})
+	return o, err
+}
+
+// Read implements Bucket.
+func (b *cloud) Read(ctx context.Context, o Object, offset, length int64) (io.ReadCloser, error) {
+	if isFolderKey(o.Key) { // without a key, the request would be for a listing
+		return nil, b.report(o.Key, &failure{class: missing})
+	}
+	return b.read(ctx, b.get, o, offset, length)
+}
+
+func (b *cloud) get(ctx context.Context, o Object, offset, length int64) (r response, err error) {
+	err = b.authorized(ctx, func(c client) (err error) {
+		r, err = c.get(ctx, o, offset, length)
+		// A server may check the range before the version, and Google reports an old version as missing.
+		if o.Version != "" && (is(err, pastEnd) || is(err, missing)) {
+			if now, _, err := c.stat(ctx, o.Key); err != nil {
+				return err
+			} else if now.Version != o.Version {
+				return &failure{class: changed}
+			}
+		}
+		return err
+	})
+	return r, err
+}
+
+// Delete implements Bucket.
+func (b *cloud) Delete(ctx context.Context, keys ...string) error {
+	if slices.Contains(keys, "") {
+		return b.report("", errNoKey)
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(Requests)
+	for batch := range slices.Chunk(keys, b.service.maxDeletes) {
+		group.Go(func() error {
+			err := b.do(ctx, batch[0], func(c client) error { return c.remove(ctx, batch) })
+			if errors.Is(err, fs.ErrNotExist) {
+				return nil
+			}
+			return err
+		})
+	}
+	return group.Wait()
+}
+
+// errNoKey refuses a write that the server would apply to the bucket itself.
+var errNoKey = &failure{class: refused, text: "the object's name is missing after the bucket's"}

@@ -1,0 +1,173 @@
+package bucket
+
+import (
+	"cmp"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+	"unicode"
+
+	"github.com/millrace/millrace/internal/location"
+)
+
+// class is the meaning of a failed request.
+type class int
+
+const (
+	refused     class = iota // a retry would fail, too
+	transient                // the request may have taken effect, and can be retried
+	unreachable              // no connection was made
+	missing                  // no object has the key
+	changed                  // a condition failed: the object has another version, or has appeared
+	pastEnd                  // the range starts after the object's end
+	noBucket
+	wrongRegion
+	denied
+	badCredentials // they are wrong, or have expired
+	noCredentials  // an unsigned request was denied
+)
+
+// failure is a failed request, in the same terms for all clouds.
+type failure struct {
+	class class
+	text  string
+	kind  error // replaces the class's kind in an Error
+}
+
+func (f *failure) Error() string { return f.text }
+
+// codeClasses has the error codes that say more than their HTTP status.
+var codeClasses = map[string]class{
+	// S3
+	"NoSuchBucket":                       noBucket,
+	"NoSuchKey":                          missing,
+	"NoSuchUpload":                       refused,
+	"PreconditionFailed":                 changed,
+	"InvalidRange":                       pastEnd,
+	"AccessDenied":                       denied,
+	"ConditionalRequestConflict":         transient,
+	"IncompleteBody":                     transient,
+	"InternalError":                      transient,
+	"OperationAborted":                   transient,
+	"RequestTimeout":                     transient,
+	"ServiceUnavailable":                 transient,
+	"SlowDown":                           transient,
+	"RequestTimeTooSkewed":               refused,
+	"InvalidObjectState":                 refused,
+	"AuthorizationHeaderMalformed":       wrongRegion,
+	"IllegalLocationConstraintException": wrongRegion,
+	"InvalidRegion":                      wrongRegion,
+	"PermanentRedirect":                  wrongRegion,
+	"ExpiredToken":                       badCredentials,
+	"InvalidAccessKeyId":                 badCredentials,
+	"InvalidToken":                       badCredentials,
+	"InvalidTokenId":                     badCredentials,
+	"SignatureDoesNotMatch":              badCredentials,
+	"TokenRefreshRequired":               badCredentials,
+	// Azure
+	"ContainerNotFound":        noBucket,
+	"BlobAlreadyExists":        changed,
+	"PendingCopyOperation":     transient,
+	"AuthenticationFailed":     badCredentials,
+	"PublicAccessNotPermitted": denied,
+	"ResourceNotFound":         denied, // a private container's answer to an unsigned request
+}
+
+var statusClasses = map[int]class{
+	http.StatusUnauthorized:                 badCredentials,
+	http.StatusForbidden:                    denied,
+	http.StatusNotFound:                     missing,
+	http.StatusRequestTimeout:               transient,
+	http.StatusPreconditionFailed:           changed,
+	http.StatusRequestedRangeNotSatisfiable: pastEnd,
+	http.StatusTooManyRequests:              transient,
+	http.StatusNotImplemented:               refused,
+}
+
+// responseFailure interprets an error response. The code and the message may be empty.
+func responseFailure(status int, code, message string) *failure {
+	c, known := codeClasses[code]
+	if !known {
+		c, known = statusClasses[status]
+	}
+	if !known && status >= http.StatusInternalServerError {
+		c = transient
+	}
+	text := fmt.Sprintf("%d %.60s", status, cmp.Or(code, http.StatusText(status)))
+	if message != "" {
+		text += fmt.Sprintf(": %.400s", strings.TrimSuffix(message, "."))
+	}
+	return &failure{class: c, text: text}
+}
+
+// classify interprets a client's error. An unknown error is taken for a broken connection.
+func classify(err error) *failure {
+	if f, ok := errors.AsType[*failure](err); ok {
+		return f
+	}
+	if request, ok := errors.AsType[*url.Error](err); ok {
+		err = request.Err // the URL may hold a signature
+	}
+	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
+		return &failure{class: refused, text: err.Error() + ": check the address, or set SSL_CERT_FILE to the certificate of the server's authority"}
+	}
+	if errors.Is(err, http.ErrSchemeMismatch) {
+		return &failure{class: refused, text: "the server doesn't use TLS: begin its address with http://"}
+	}
+	if op, ok := errors.AsType[*net.OpError](err); ok && (op.Op == "dial" || op.Op == "proxyconnect") {
+		return &failure{class: unreachable, text: err.Error()}
+	}
+	return &failure{class: transient, text: err.Error()}
+}
+
+// is reports whether a client's error has the class.
+func is(err error, c class) bool { return err != nil && classify(err).class == c }
+
+// report turns a failure into the error that callers see, with the way out.
+func (s *server) report(key string, f *failure) error {
+	kind, text, advice := ErrRefused, f.text, services[s.location.Scheme]
+	switch f.class {
+	case transient, unreachable:
+		kind = ErrUnavailable
+	case missing:
+		kind, text = fs.ErrNotExist, "no such object"
+	case changed:
+		kind, text = ErrChanged, "the object has changed while it was in use: run the job again"
+	case noBucket:
+		text = "the bucket doesn't exist: check its name and the endpoint, or create it"
+	case wrongRegion:
+		text = "the bucket is in another region (" + text + "): set AWS_REGION, or add ?region=NAME to the data root or store"
+	case denied:
+		kind, text = fs.ErrPermission, "access is denied ("+text+"): the credentials need "+advice.permissions
+	case badCredentials:
+		kind, text = fs.ErrPermission, "the credentials are invalid or have expired ("+text+"): "+advice.login
+	case noCredentials:
+		kind, text = fs.ErrPermission, "access is denied ("+text+"), and no credentials were found: "+advice.login
+	}
+	return &Error{Location: location.WithoutQuery(s.location.WithKey(key)), Kind: cmp.Or(f.kind, kind), Text: redact(text)}
+}
+
+// urlQuery matches a URL's last character before its query, and the query.
+var urlQuery = regexp.MustCompile(`(\S)\?[^\s"]+`)
+
+// redact makes one printable line of a server's or library's text. It removes the queries of URLs, which may
+// hold signatures.
+func redact(text string) string {
+	words := strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
+	return urlQuery.ReplaceAllString(strings.Join(words, " "), "$1")
+}
+
+// loginFailure interprets the error response to a request for a token.
+func loginFailure(status int, code string) *failure {
+	f := responseFailure(status, code, "no token was issued")
+	if f.class != transient {
+		f.class = badCredentials
+	}
+	return f
+}

@@ -1,0 +1,304 @@
+package bucket
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"mime/multipart"
+	"net/http"
+	"net/textproto"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/oauth2"
+	googleauth "golang.org/x/oauth2/google"
+)
+
+// google is the client for Google Cloud Storage. It calls the JSON API directly, because the
+// official library would add thirty times as much to the binary.
+type google struct {
+	http    *http.Client
+	tokens  oauth2.TokenSource // nil for unsigned requests
+	bucket  string
+	objects string // the URL of the bucket's objects
+	uploads string // the URL for uploads
+}
+
+// openGoogle opens a bucket with the application default credentials.
+func openGoogle(name string, s Settings, t transport) (connector, error) {
+	emulator := os.Getenv("STORAGE_EMULATOR_HOST")
+	if emulator != "" && !strings.Contains(emulator, "://") {
+		emulator = "http://" + emulator
+	}
+	endpoint, err := parseEndpoint(cmp.Or(s.Endpoint, emulator, "https://storage.googleapis.com"))
+	if err != nil {
+		return nil, err
+	}
+	return func(context.Context) (_ client, err error) {
+		g := google{
+			http:    t.client(),
+			bucket:  name,
+			objects: endpoint.JoinPath("storage/v1/b", name, "o").String(),
+			uploads: endpoint.JoinPath("upload/storage/v1/b", name, "o").String(),
+		}
+		if endpoint.Scheme == "https" { // never send a token without TLS
+			g.tokens, err = googleLogin()
+		}
+		return g, err
+	}, nil
+}
+
+// googleLogin finds a key file, gcloud's login or the machine's service account. It returns nil if there is
+// none.
+func googleLogin() (oauth2.TokenSource, error) {
+	found := make(chan oauth2.TokenSource, 1)
+	go func() { // the search for a metadata service can't be cancelled
+		ctx := context.WithValue(context.Background(), oauth2.HTTPClient, loginClient)
+		creds, _ := googleauth.FindDefaultCredentials(ctx, "https://www.googleapis.com/auth/devstorage.read_write") //nolint:errcheck // it may quote a key
+		found <- valueOf(creds).TokenSource
+	}()
+	if os.Getenv("GOOGLE_APPLICATION_CREDENTIALS") != "" {
+		if tokens := <-found; tokens != nil {
+			return tokens, nil
+		}
+		return nil, &failure{class: badCredentials, text: "GOOGLE_APPLICATION_CREDENTIALS names no valid key file"}
+	}
+	select {
+	case tokens := <-found:
+		return tokens, nil
+	case <-time.After(metadataTimeout):
+		return nil, nil
+	}
+}
+
+func (g google) signs() bool { return g.tokens != nil }
+
+// object returns the URL of an object.
+func (g google) object(key string) string { return g.objects + "/" + escapeKey(key) }
+
+// escapeKey makes one part of a path from a key. Unlike url.PathEscape, it also escapes a plus sign.
+func escapeKey(key string) string { return strings.ReplaceAll(url.QueryEscape(key), "+", "%20") }
+
+// request sends a request. It returns the response for a success and for status 308, with
+// which the server asks for more of an upload. The caller closes the body.
+func (g google) request(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
+	if len(q) > 0 {
+		target += "?" + q.Encode()
+	}
+	req, err := http.NewRequestWithContext(ctx, method, target, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	if header != nil {
+		req.Header = header
+	}
+	if g.signs() {
+		token, err := g.tokens.Token()
+		if rejected, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
+			return nil, loginFailure(rejected.Response.StatusCode, rejected.ErrorCode)
+		} else if err != nil {
+			return nil, &failure{class: unreachable, text: err.Error()}
+		}
+		token.SetAuthHeader(req)
+	}
+	resp, err := g.http.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	wantsMore := method == http.MethodPut && resp.StatusCode == http.StatusPermanentRedirect
+	if resp.StatusCode < http.StatusMultipleChoices || wantsMore {
+		return resp, nil
+	}
+	defer resp.Body.Close()
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, 4<<10)) //nolint:errcheck // the status is enough
+	return nil, responseFailure(resp.StatusCode, "", errorMessage(text))
+}
+
+// errorMessage extracts the message from an error response, which may be JSON or text.
+func errorMessage(text []byte) string {
+	var response struct {
+		Error struct{ Message string }
+	}
+	if json.Unmarshal(text, &response) == nil && response.Error.Message != "" {
+		return response.Error.Message
+	}
+	return strings.TrimSpace(string(text))
+}
+
+// do sends a request and discards the response body.
+func (g google) do(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
+	resp, err := g.request(ctx, method, target, q, header, body)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+	_, err = io.Copy(io.Discard, resp.Body)
+	return resp, err
+}
+
+// createQuery returns the parameters of an upload that fails if the object exists.
+func createQuery(uploadType, name string) url.Values {
+	return url.Values{"uploadType": {uploadType}, "name": {name}, "ifGenerationMatch": {"0"}, "fields": {"name"}}
+}
+
+// decode sends a request without a body, and decodes the response.
+func (g google) decode(ctx context.Context, method, target string, q url.Values, into any) error {
+	resp, err := g.request(ctx, method, target, q, nil, nil)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	if err := json.NewDecoder(resp.Body).Decode(into); err != nil {
+		return fmt.Errorf("the bucket's response can't be read: %w", err)
+	}
+	return nil
+}
+
+// describe returns a new object's description in JSON. A writer ID needs no escaping.
+func describe(writerID string) []byte {
+	return fmt.Appendf(nil, `{"metadata":{%q:%q}}`, writerKey, writerID)
+}
+
+// put sends the object's metadata and data in one multipart request.
+func (g google) put(ctx context.Context, u upload, data []byte) error {
+	var body bytes.Buffer
+	parts := multipart.NewWriter(&body)
+	add := func(kind string, data []byte) {
+		w, _ := parts.CreatePart(textproto.MIMEHeader{"Content-Type": {kind}}) //nolint:errcheck // writing to a buffer never fails
+		w.Write(data)                                                          //nolint:errcheck // as above
+	}
+	add("application/json", describe(u.writerID))
+	add("application/octet-stream", data)
+	parts.Close()
+	header := http.Header{"Content-Type": {"multipart/related; boundary=" + parts.Boundary()}}
+	_, err := g.do(ctx, http.MethodPost, g.uploads, createQuery("multipart", u.key), header, body.Bytes())
+	return err
+}
+
+// begin returns the URL of a resumable upload.
+func (g google) begin(ctx context.Context, u upload) (string, error) {
+	resp, err := g.do(ctx, http.MethodPost, g.uploads, createQuery("resumable", u.key), http.Header{"Content-Type": {"application/json"}}, describe(u.writerID))
+	if err != nil {
+		return "", err
+	}
+	return resp.Header.Get("Location"), nil
+}
+
+// putPart sends a part at its offset. The server ignores bytes that it already has, which
+// Google's own clients also rely on. The last part creates the object.
+func (g google) putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error) {
+	begin, total := n*partBytes, "*"
+	end := begin + len(data)
+	if last {
+		total = strconv.Itoa(end)
+	}
+	span := fmt.Sprintf("bytes %d-%d/%s", begin, end-1, total)
+	resp, err := g.do(ctx, http.MethodPut, u.id, nil, http.Header{"Content-Range": {span}}, data)
+	if err != nil || resp.StatusCode != http.StatusPermanentRedirect {
+		return "", err
+	}
+	if received := resp.Header.Get("Range"); last || !strings.HasSuffix(received, fmt.Sprintf("-%d", end-1)) {
+		return "", fmt.Errorf("the bucket received only part of the %d bytes that were sent: %s", end, received)
+	}
+	return "", nil
+}
+
+func (g google) finish(context.Context, upload, []string) error { return nil }
+
+func (g google) abort(ctx context.Context, u upload) error {
+	_, err := g.do(ctx, http.MethodDelete, u.id, nil, nil, nil)
+	return err
+}
+
+func (g google) get(ctx context.Context, o Object, offset, length int64) (response, error) {
+	// Without this header, Google unpacks an object that is marked as gzip, and ignores the range.
+	header, q := http.Header{"Accept-Encoding": {"gzip"}}, url.Values{"alt": {"media"}}
+	if span := byteRange(offset, length); span != "" {
+		header.Set("Range", span)
+	}
+	if o.Version != "" {
+		q.Set("generation", o.Version)
+	}
+	resp, err := g.request(ctx, http.MethodGet, g.object(o.Key), q, header, nil)
+	if err != nil {
+		return response{}, err
+	}
+	return response{resp.Body, cmp.Or(resp.Header.Get("X-Goog-Generation"), o.Version), resp.Header.Get("Content-Range"), resp.ContentLength}, nil
+}
+
+// googleObject is an object's description in JSON.
+type googleObject struct {
+	Name       string
+	Size       int64 `json:",string"`
+	Updated    time.Time
+	Generation string
+	Metadata   map[string]string
+}
+
+const googleFields = "name,size,updated,generation"
+
+func (o googleObject) object() Object {
+	return Object{Key: o.Name, Size: o.Size, Modified: o.Updated, Version: o.Generation}
+}
+
+func (g google) stat(ctx context.Context, key string) (Object, string, error) {
+	var o googleObject
+	err := g.decode(ctx, http.MethodGet, g.object(key), url.Values{"fields": {googleFields + ",metadata"}}, &o)
+	return o.object(), o.Metadata[writerKey], err
+}
+
+func (g google) list(ctx context.Context, l listing) (page []Object, next string, err error) {
+	q := url.Values{"fields": {"items(" + googleFields + "),prefixes,nextPageToken"}}
+	for name, value := range map[string]string{"prefix": l.prefix, "startOffset": l.after, "delimiter": l.delimiter, "pageToken": l.token} {
+		if value != "" {
+			q.Set(name, value)
+		}
+	}
+	var resp struct {
+		Items         []googleObject
+		Prefixes      []string
+		NextPageToken string
+	}
+	err = g.decode(ctx, http.MethodGet, g.objects, q, &resp)
+	for _, o := range resp.Items {
+		page = append(page, o.object())
+	}
+	for _, folder := range resp.Prefixes {
+		page = append(page, Object{Key: folder, Folder: true})
+	}
+	return page, resp.NextPageToken, err
+}
+
+// copy rewrites an object. A large one may take several calls.
+func (g google) copy(ctx context.Context, from, to, token string) (string, error) {
+	q := url.Values{"fields": {"done,rewriteToken"}}
+	if token != "" {
+		q.Set("rewriteToken", token)
+	}
+	var resp struct {
+		Done         bool
+		RewriteToken string
+	}
+	err := g.decode(ctx, http.MethodPost, g.object(from)+"/rewriteTo/b/"+g.bucket+"/o/"+escapeKey(to), q, &resp)
+	switch {
+	case err != nil:
+		return token, err
+	case resp.Done:
+		return "", nil
+	case resp.RewriteToken == "":
+		return "", errIncompleteCopy
+	}
+	return resp.RewriteToken, nil
+}
+
+func (g google) remove(ctx context.Context, keys []string) error {
+	_, err := g.do(ctx, http.MethodDelete, g.object(keys[0]), nil, nil, nil)
+	return err
+}

@@ -1,0 +1,111 @@
+package bucket
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"time"
+)
+
+const connectTimeout = 10 * time.Second
+
+// connections is shared by all buckets. It uses HTTP/1.1 and any number of connections, so that small and
+// large requests don't block each other on one HTTP/2 connection.
+var connections = &http.Transport{
+	Proxy:               http.ProxyFromEnvironment,
+	DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext, // setting this turns HTTP/2 off
+	TLSHandshakeTimeout: connectTimeout,
+	MaxIdleConnsPerHost: maxRequests,
+	IdleConnTimeout:     90 * time.Second,
+	DisableCompression:  true,
+}
+
+// loginClient requests tokens, outside any budget.
+var loginClient = &http.Client{Transport: connections, Timeout: loginTimeout}
+
+// CloseIdleConnections closes the connections that no request is using.
+func CloseIdleConnections() { connections.CloseIdleConnections() }
+
+// transport keeps requests within their server's budget, and ends those that stall.
+type transport struct {
+	server      *server
+	connections *http.Transport
+}
+
+// client returns an HTTP client that follows no redirect.
+func (t transport) client() *http.Client {
+	return &http.Client{Transport: t, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
+}
+
+// RoundTrip implements http.RoundTripper. A request leaves the budget when its response begins. So a caller
+// may keep any number of bodies open, and still send the request that it needs to go on.
+func (t transport) RoundTrip(req *http.Request) (*http.Response, error) {
+	if t.server.isStore {
+		return t.send(req)
+	}
+	round, err := t.server.budget.acquire(req.Context())
+	if err != nil {
+		return nil, err
+	}
+	resp, err := t.send(req)
+	throttled := err == nil && (resp.StatusCode == http.StatusServiceUnavailable || resp.StatusCode == http.StatusTooManyRequests)
+	t.server.budget.release(round, throttled)
+	return resp, err
+}
+
+var errStalled = errors.New("the connection has stalled")
+
+func (t transport) send(req *http.Request) (*http.Response, error) {
+	idle := t.server.idleTimeout
+	if req.Method != http.MethodGet && req.Method != http.MethodHead {
+		idle *= 2 // the server copies or stores data before it answers
+	}
+	ctx, cancel := context.WithCancelCause(req.Context())
+	stalled := time.AfterFunc(idle, func() { cancel(errStalled) })
+	req = req.WithContext(ctx)
+	if req.ContentLength > 0 {
+		req.Body = requestBody{req.Body, stalled, idle}
+	}
+	resp, err := t.connections.RoundTrip(req)
+	stalled.Stop()
+	if err != nil {
+		cancel(nil)
+		return nil, err
+	}
+	t.server.answered.Store(true)
+	resp.Body = responseBody{resp.Body, stalled, idle, cancel}
+	return resp, nil
+}
+
+// requestBody restarts a timer whenever the connection takes more bytes.
+type requestBody struct {
+	io.ReadCloser
+	stalled *time.Timer
+	idle    time.Duration
+}
+
+func (b requestBody) Read(p []byte) (int, error) {
+	b.stalled.Reset(b.idle)
+	return b.ReadCloser.Read(p)
+}
+
+// responseBody runs a timer only during Read, because a slow caller is no stall.
+type responseBody struct {
+	body    io.ReadCloser
+	stalled *time.Timer
+	idle    time.Duration
+	cancel  context.CancelCauseFunc
+}
+
+func (b responseBody) Read(p []byte) (int, error) {
+	b.stalled.Reset(b.idle)
+	defer b.stalled.Stop()
+	return b.body.Read(p)
+}
+
+func (b responseBody) Close() error {
+	defer b.cancel(nil)
+	return b.body.Close()
+}

@@ -1,0 +1,149 @@
+package bucket
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"io/fs"
+	"math"
+	"strings"
+)
+
+// response is a successful answer to a GET.
+type response struct {
+	body         io.ReadCloser
+	version      string
+	contentRange string // the header; it is empty if the body is the whole object
+	length       int64  // of the body; negative if unknown
+}
+
+// getter sends one GET, as client.get does.
+type getter func(ctx context.Context, o Object, offset, length int64) (response, error)
+
+// unknownEnd is the end of a range that goes to the end of an object of unknown size.
+const unknownEnd = math.MaxInt64
+
+// span returns where the body starts in the object, and the object's size or unknownEnd.
+func (r response) span() (start, size int64, err error) {
+	switch {
+	case r.contentRange != "":
+		var last int64
+		_, err = fmt.Sscanf(r.contentRange, "bytes %d-%d/%d", &start, &last, &size)
+		return start, size, err
+	case r.length < 0:
+		return 0, unknownEnd, nil
+	}
+	return 0, r.length, nil
+}
+
+// byteRange returns the Range header for length bytes from an offset, or "" for a whole object.
+func byteRange(offset, length int64) string {
+	switch {
+	case length >= 0:
+		return fmt.Sprintf("bytes=%d-%d", offset, offset+length-1)
+	case offset > 0:
+		return fmt.Sprintf("bytes=%d-", offset)
+	}
+	return ""
+}
+
+// unquote turns an ETag into a version. Some listings omit the quotes that headers have.
+func unquote(etag string) string { return strings.Trim(etag, `"`) }
+
+// reader reads a range of one version of an object. If the connection breaks, it asks for the rest.
+type reader struct {
+	ctx         context.Context
+	server      *server
+	get         getter
+	object      Object
+	offset, end int64         // the bytes still to read
+	body        io.ReadCloser // nil after a break
+	err         error         // ends all reading
+}
+
+func (s *server) read(ctx context.Context, get getter, o Object, offset, length int64) (io.ReadCloser, error) {
+	r := &reader{ctx: ctx, server: s, get: get, object: o, offset: offset, end: unknownEnd}
+	if length >= 0 && length < unknownEnd-offset {
+		r.end = offset + length
+	}
+	if err := s.retry(ctx, o.Key, r.open); err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+// open requests the bytes still to read. It doesn't trust the server to honour the version or the range.
+func (r *reader) open() error {
+	length := max(r.end-r.offset, 1) // an HTTP range can't be empty
+	if r.end == unknownEnd {
+		length = -1
+	}
+	resp, err := r.get(r.ctx, r.object, r.offset, length)
+	if is(err, pastEnd) {
+		r.end = r.offset
+		return nil
+	} else if err != nil {
+		return err
+	}
+	start, size, err := resp.span()
+	switch {
+	case r.object.Version != "" && resp.version != r.object.Version:
+		err = &failure{class: changed}
+	case err != nil || start != r.offset:
+		err = &failure{class: refused, text: "the server ignores the range of bytes that was requested: check the endpoint, and any proxy in between"}
+	default:
+		r.body, r.object.Version, r.end = resp.body, resp.version, min(r.end, size)
+		return nil
+	}
+	resp.body.Close()
+	return err
+}
+
+// Read implements io.Reader. Each call has its own retries, so a long read survives any number of breaks.
+func (r *reader) Read(p []byte) (n int, err error) {
+	if r.err == nil && r.offset < r.end {
+		r.err = r.server.retry(r.ctx, r.object.Key, func() (err error) {
+			n, err = r.readOnce(p)
+			return err
+		})
+	}
+	if n == 0 && r.err == nil && r.offset >= r.end {
+		return 0, io.EOF
+	}
+	return n, r.err
+}
+
+// readOnce returns bytes or an error, and never both.
+func (r *reader) readOnce(p []byte) (int, error) {
+	if r.body == nil {
+		if err := r.open(); err != nil || r.offset >= r.end {
+			return 0, err
+		}
+	}
+	n, err := r.body.Read(p[:min(int64(len(p)), r.end-r.offset)])
+	r.offset += int64(n)
+	if err != nil {
+		r.closeBody()
+	}
+	if err == io.EOF && r.end == unknownEnd {
+		r.end = r.offset
+	}
+	if n > 0 || r.offset == r.end {
+		return n, nil
+	}
+	return 0, err
+}
+
+func (r *reader) closeBody() {
+	if r.body != nil {
+		r.body.Close()
+		r.body = nil
+	}
+}
+
+// Close ends the request. To interrupt a Read, cancel the context.
+func (r *reader) Close() error {
+	r.closeBody()
+	r.err = fs.ErrClosed
+	return nil
+}

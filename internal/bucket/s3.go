@@ -1,0 +1,240 @@
+package bucket
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/minio/minio-go/v7"
+	"github.com/minio/minio-go/v7/pkg/credentials"
+)
+
+const s3MaxParts = 10_000
+
+// s3 is the client for S3 and compatible servers.
+type s3 struct {
+	bucket      string
+	endpoint    *url.URL
+	transport   transport
+	credentials aws.CredentialsProvider // nil for unsigned requests
+	region      string                  // as configured
+	redirected  *atomic.Pointer[string] // the region that the server has named instead
+}
+
+func (s *s3) signs() bool { return s.credentials != nil }
+
+// call runs a request in the bucket's region. The server may correct that region once.
+func (s *s3) call(ctx context.Context, request func(*minio.Core) error) error {
+	region := *cmp.Or(s.redirected.Load(), &s.region)
+	core, err := s.core(ctx, region)
+	if err != nil {
+		return err
+	}
+	err = request(core)
+	resp, ok := errors.AsType[minio.ErrorResponse](err)
+	if !ok {
+		return err
+	}
+	if strings.HasPrefix(resp.Code, strconv.Itoa(resp.StatusCode)) { // the body was not S3's
+		resp.Code, resp.Message = "", ""
+	}
+	f := responseFailure(resp.StatusCode, resp.Code, resp.Message)
+	namesOther := resp.Region != "" && resp.Region != region
+	if namesOther && resp.StatusCode <= http.StatusBadRequest {
+		s.redirected.CompareAndSwap(nil, &resp.Region)
+		if *s.redirected.Load() != region {
+			return s.call(ctx, request)
+		}
+		f.class = wrongRegion
+	}
+	return f
+}
+
+// core returns minio-go's client for one request, with the current credentials. It takes microseconds to
+// make, and has no connections of its own.
+func (s *s3) core(ctx context.Context, region string) (_ *minio.Core, err error) {
+	var keys aws.Credentials
+	if s.signs() {
+		if keys, err = s.credentials.Retrieve(ctx); err != nil {
+			return nil, awsLoginFailure(err)
+		}
+	}
+	core, err := minio.NewCore(s.endpoint.Host, &minio.Options{
+		Creds:      credentials.NewStaticV4(keys.AccessKeyID, keys.SecretAccessKey, keys.SessionToken),
+		Secure:     s.endpoint.Scheme == "https",
+		Transport:  contextTransport{ctx, s.transport},
+		Region:     region,
+		MaxRetries: 1,
+	})
+	if err != nil {
+		return nil, &failure{class: refused, text: err.Error()}
+	}
+	return core, nil
+}
+
+// contextTransport gives requests a context. minio-go takes none for a single page of a listing.
+type contextTransport struct {
+	ctx context.Context
+	transport
+}
+
+func (t contextTransport) RoundTrip(req *http.Request) (*http.Response, error) {
+	return t.transport.RoundTrip(req.WithContext(t.ctx))
+}
+
+func s3Object(o minio.ObjectInfo) Object {
+	return Object{Key: o.Key, Size: o.Size, Modified: o.LastModified, Version: unquote(o.ETag)}
+}
+
+func (s *s3) list(ctx context.Context, q listing) (page []Object, next string, err error) {
+	var result minio.ListBucketV2Result
+	err = s.call(ctx, func(c *minio.Core) (err error) {
+		result, err = c.ListObjectsV2(s.bucket, q.prefix, q.after, q.token, q.delimiter, 0)
+		return err
+	})
+	for _, o := range result.Contents {
+		page = append(page, s3Object(o))
+	}
+	for _, folder := range result.CommonPrefixes {
+		page = append(page, Object{Key: folder.Prefix, Folder: true})
+	}
+	if result.IsTruncated {
+		next = result.NextContinuationToken
+	}
+	return page, next, err
+}
+
+func (s *s3) stat(ctx context.Context, key string) (Object, string, error) {
+	var o minio.ObjectInfo
+	err := s.call(ctx, func(c *minio.Core) (err error) {
+		o, err = c.StatObject(ctx, s.bucket, key, minio.StatObjectOptions{})
+		return err
+	})
+	if is(err, refused) || is(err, denied) { // the answer to a HEAD has no body that would say why
+		if resp, reason := s.get(ctx, Object{Key: key}, 0, 1); reason != nil {
+			err = reason
+		} else {
+			resp.body.Close()
+		}
+	}
+	return s3Object(o), o.UserMetadata[http.CanonicalHeaderKey(writerKey)], err
+}
+
+func (s *s3) get(ctx context.Context, o Object, offset, length int64) (resp response, err error) {
+	var options minio.GetObjectOptions
+	if span := byteRange(offset, length); span != "" {
+		options.Set("Range", span)
+	}
+	if o.Version != "" {
+		options.Set("If-Match", strconv.Quote(o.Version))
+	}
+	err = s.call(ctx, func(c *minio.Core) error {
+		body, info, header, err := c.GetObject(ctx, s.bucket, o.Key, options)
+		resp = response{body, unquote(info.ETag), header.Get("Content-Range"), info.Size}
+		return err
+	})
+	return resp, err
+}
+
+func withWriterID(u upload) minio.PutObjectOptions {
+	return minio.PutObjectOptions{UserMetadata: map[string]string{writerKey: u.writerID}}
+}
+
+func (s *s3) put(ctx context.Context, u upload, data []byte) error {
+	options := withWriterID(u)
+	options.SetMatchETagExcept("*")
+	return s.call(ctx, func(c *minio.Core) error {
+		_, err := c.PutObject(ctx, s.bucket, u.key, bytes.NewReader(data), int64(len(data)), "", "", options)
+		return err
+	})
+}
+
+func (s *s3) begin(ctx context.Context, u upload) (id string, err error) {
+	err = s.call(ctx, func(c *minio.Core) (err error) {
+		id, err = c.NewMultipartUpload(ctx, s.bucket, u.key, withWriterID(u))
+		return err
+	})
+	return id, err
+}
+
+func (s *s3) putPart(ctx context.Context, u upload, n int, data []byte, _ bool) (etag string, err error) {
+	err = s.call(ctx, func(c *minio.Core) error {
+		part, err := c.PutObjectPart(ctx, s.bucket, u.key, u.id, n+1, bytes.NewReader(data), int64(len(data)), minio.PutObjectPartOptions{})
+		etag = part.ETag
+		return err
+	})
+	return etag, err
+}
+
+func (s *s3) finish(ctx context.Context, u upload, etags []string) error {
+	var options minio.PutObjectOptions
+	if !u.replace {
+		options.SetMatchETagExcept("*")
+	}
+	parts := make([]minio.CompletePart, len(etags))
+	for i, etag := range etags {
+		parts[i] = minio.CompletePart{PartNumber: i + 1, ETag: etag}
+	}
+	return s.call(ctx, func(c *minio.Core) error {
+		_, err := c.CompleteMultipartUpload(ctx, s.bucket, u.key, u.id, parts, options)
+		return err
+	})
+}
+
+func (s *s3) abort(ctx context.Context, u upload) error {
+	return s.call(ctx, func(c *minio.Core) error { return c.AbortMultipartUpload(ctx, s.bucket, u.key, u.id) })
+}
+
+func (s *s3) copy(ctx context.Context, from, to, _ string) (string, error) {
+	return "", s.call(ctx, func(c *minio.Core) error {
+		o, err := c.CopyObject(ctx, s.bucket, from, s.bucket, to, nil, minio.CopySrcOptions{}, minio.PutObjectOptions{})
+		return checkCopy(o.ETag, err)
+	})
+}
+
+func (s *s3) copyPart(ctx context.Context, u upload, n int, from string, offset, length int64) (etag string, err error) {
+	err = s.call(ctx, func(c *minio.Core) error {
+		part, err := c.CopyObjectPart(ctx, s.bucket, from, s.bucket, u.key, u.id, n+1, offset, length, nil)
+		etag = part.ETag
+		return checkCopy(etag, err)
+	})
+	return etag, err
+}
+
+// checkCopy detects a copy that fails after S3 has sent status 200. minio-go takes it for a success.
+func checkCopy(etag string, err error) error {
+	if err == nil && etag == "" {
+		return errIncompleteCopy
+	}
+	return err
+}
+
+func (s *s3) remove(ctx context.Context, keys []string) error {
+	if len(keys) == 1 {
+		return s.call(ctx, func(c *minio.Core) error { return c.RemoveObject(ctx, s.bucket, keys[0], minio.RemoveObjectOptions{}) })
+	}
+	objects := make([]minio.ObjectInfo, len(keys))
+	for i, key := range keys {
+		objects[i].Key = key
+	}
+	return s.call(ctx, func(c *minio.Core) error {
+		results, err := c.RemoveObjectsWithIter(ctx, s.bucket, slices.Values(objects), minio.RemoveObjectsOptions{})
+		if err != nil {
+			return err
+		}
+		for result := range results {
+			if result.Err != nil && minio.ToErrorResponse(result.Err).Code != minio.NoSuchKey {
+				return result.Err
+			}
+		}
+		return ctx.Err() // the results end silently with the context
+	})
+}

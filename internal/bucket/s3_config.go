@@ -1,0 +1,98 @@
+package bucket
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"net/url"
+	"os"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/aws/retry"
+	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
+	"github.com/aws/aws-sdk-go-v2/config"
+	"github.com/aws/aws-sdk-go-v2/credentials/ec2rolecreds"
+	"github.com/aws/smithy-go/logging"
+	"github.com/minio/minio-go/v7/pkg/s3utils"
+)
+
+// renewalMargin is how long before their expiry temporary credentials are renewed.
+const renewalMargin = time.Minute
+
+// openS3 takes credentials, region and endpoint from where the AWS command line takes them.
+func openS3(name string, s Settings, t transport) (connector, error) {
+	redirected := new(atomic.Pointer[string])
+	return func(ctx context.Context) (client, error) {
+		cfg, err := config.LoadDefaultConfig(ctx,
+			config.WithSharedConfigProfile(s.Profile), config.WithRegion(s.Region), config.WithDefaultRegion("us-east-1"),
+			config.WithHTTPClient(awshttp.NewBuildableClient().WithTimeout(loginTimeout)), config.WithLogger(logging.Nop{}),
+			config.WithCredentialsCacheOptions(func(o *aws.CredentialsCacheOptions) { o.ExpiryWindow = renewalMargin }))
+		if err != nil {
+			return nil, &failure{class: refused, text: "the AWS configuration can't be used (" + err.Error() + "): check the profile's name and ~/.aws/config"}
+		}
+		endpoint, err := s3Endpoint(ctx, s, cfg)
+		if err != nil {
+			return nil, &failure{class: refused, text: err.Error()}
+		}
+		c := &s3{bucket: name, endpoint: endpoint, region: cfg.Region, redirected: redirected, transport: withCABundle(t, cfg)}
+		if hasCredentials(ctx, cfg.Credentials) {
+			c.credentials = cfg.Credentials
+		}
+		return c, ctx.Err()
+	}, s3utils.CheckValidBucketName(name)
+}
+
+func s3Endpoint(ctx context.Context, s Settings, cfg aws.Config) (*url.URL, error) {
+	var configured string
+	if ignored, _, _ := config.GetIgnoreConfiguredEndpoints(ctx, cfg.ConfigSources); !ignored { //nolint:errcheck // it only reads fields
+		var ofProfile string
+		for _, source := range cfg.ConfigSources {
+			if profile, ok := source.(config.SharedConfig); ok {
+				ofProfile, _, _ = profile.GetServiceBaseEndpoint(ctx, "S3") //nolint:errcheck // as above
+			}
+		}
+		configured = cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), ofProfile, aws.ToString(cfg.BaseEndpoint))
+	}
+	endpoint, err := parseEndpoint(cmp.Or(s.Endpoint, configured, "https://s3.amazonaws.com"))
+	if err == nil && endpoint.Path != "" {
+		return nil, errors.New("an S3 endpoint has no path: remove what follows its host and port")
+	}
+	return endpoint, err
+}
+
+// withCABundle trusts the authorities of AWS_CA_BUNDLE, or of the profile's ca_bundle.
+func withCABundle(t transport, cfg aws.Config) transport {
+	if c, ok := cfg.HTTPClient.(*awshttp.BuildableClient); ok {
+		if own := c.GetTransport().TLSClientConfig; own != nil && own.RootCAs != nil {
+			t.connections = t.connections.Clone()
+			t.connections.TLSClientConfig = &tls.Config{RootCAs: own.RootCAs}
+		}
+	}
+	return t
+}
+
+// hasCredentials is false if nothing is configured, and the machine has no role.
+func hasCredentials(ctx context.Context, provider aws.CredentialsProvider) bool {
+	if !aws.IsCredentialsProvider(provider, (*ec2rolecreds.Provider)(nil)) {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
+	defer cancel()
+	_, err := provider.Retrieve(ctx)
+	return err == nil
+}
+
+// awsLoginFailure interprets an error of the credentials' provider.
+func awsLoginFailure(err error) error {
+	if strings.Contains(err.Error(), "parse failed of process output") { // the error quotes that output
+		return &failure{class: badCredentials, text: "the output of credential_process is not valid JSON"}
+	}
+	if _, outage := errors.AsType[*retry.MaxAttemptsError](err); outage || errors.Is(err, context.DeadlineExceeded) {
+		return &failure{class: unreachable, text: err.Error()}
+	}
+	return &failure{class: badCredentials, text: err.Error()}
+}

@@ -1,0 +1,127 @@
+package storetest
+
+import (
+	"crypto/rand"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"golang.org/x/sync/errgroup"
+)
+
+// Bucket is a bucket for a job's data, behind a Proxy. Its own methods bypass the proxy, share no code with
+// package bucket, and fail the test on an error.
+type Bucket struct {
+	*Proxy
+	// Server is the emulator. Its URL is that of another bucket, for a store.
+	Server *Server
+	// Name is unique, because a process keeps its clients by the bucket's name.
+	Name string
+
+	t       testing.TB
+	objects objects
+}
+
+// NewBucket starts an emulator for one of Schemes, with an empty bucket. Both end with the test, which is a
+// long test. The emulator of "gs" starts fastest, and that of "az" takes seconds.
+func NewBucket(t testing.TB, scheme string) *Bucket {
+	t.Helper()
+	s := NewServer(t, scheme)
+	t.Cleanup(func() { s.Close() })
+	return s.NewBucket(t)
+}
+
+// NewBucket adds an empty bucket with a proxy of its own.
+func (s *Server) NewBucket(t testing.TB) *Bucket {
+	t.Helper()
+	name := "data-" + strings.ToLower(rand.Text()[:10])
+	b := &Bucket{Proxy: newProxy(t, s.Endpoint(), name), Server: s, Name: name, t: t}
+	var err error
+	b.objects, err = s.createBucket(s.Endpoint(), name)
+	b.check(err)
+	return b
+}
+
+func (b *Bucket) check(err error) {
+	b.t.Helper()
+	if err != nil {
+		b.t.Fatalf("%s: %v", b.URL(""), err)
+	}
+}
+
+// URL returns the location of a key or a pattern, or of the bucket for "".
+func (b *Bucket) URL(key string) string {
+	if key != "" {
+		key = "/" + key
+	}
+	return b.Server.scheme + "://" + b.Name + key
+}
+
+// Root returns the URL of a prefix, with the settings that lead to the proxy. A process with this data root
+// needs only the credentials of Server.Env.
+func (b *Bucket) Root(prefix string) string {
+	return b.URL(prefix) + fmt.Sprintf(b.Server.settings, b.Endpoint)
+}
+
+// Env returns the environment variables that lead a process to the proxy, with credentials.
+func (b *Bucket) Env() []string {
+	return append(slices.Clone(b.Server.env), fmt.Sprintf(b.Server.endpointEnv, b.Endpoint))
+}
+
+// Setenv sets Env in this process, until the test ends. The test can't be parallel.
+func (b *Bucket) Setenv() {
+	for _, pair := range b.Env() {
+		name, value, _ := strings.Cut(pair, "=")
+		b.t.Setenv(name, value)
+	}
+}
+
+// Put creates or replaces an object.
+func (b *Bucket) Put(key, content string) {
+	b.t.Helper()
+	b.check(b.objects.put(key, content))
+}
+
+// PutFile copies a local file to an object.
+func (b *Bucket) PutFile(key, path string) {
+	b.t.Helper()
+	content, err := os.ReadFile(path)
+	b.check(err)
+	b.Put(key, string(content))
+}
+
+// PutAll writes objects by their keys, several at once.
+func (b *Bucket) PutAll(contents map[string]string) {
+	b.t.Helper()
+	var group errgroup.Group
+	group.SetLimit(setupRequests)
+	for key, content := range contents {
+		group.Go(func() error { return b.objects.put(key, content) })
+	}
+	b.check(group.Wait())
+}
+
+// Get returns an object's content.
+func (b *Bucket) Get(key string) string {
+	b.t.Helper()
+	content, err := b.objects.get(key)
+	b.check(err)
+	return content
+}
+
+// Keys returns the keys that begin with a prefix, sorted.
+func (b *Bucket) Keys(prefix string) []string {
+	b.t.Helper()
+	keys, err := b.objects.keys(prefix)
+	b.check(err)
+	slices.Sort(keys)
+	return keys
+}
+
+// Remove deletes an object.
+func (b *Bucket) Remove(key string) {
+	b.t.Helper()
+	b.check(b.objects.remove(key))
+}

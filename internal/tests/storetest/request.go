@@ -1,0 +1,81 @@
+package storetest
+
+import (
+	"cmp"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+)
+
+// Op is the kind of a request, in the same terms for all clouds.
+type Op string
+
+// The kinds of requests.
+const (
+	List   Op = "list"
+	Stat   Op = "stat"
+	Read   Op = "read"
+	Write  Op = "write" // a whole object, or the start, end or abort of a multipart upload
+	Part   Op = "part"  // of a multipart upload
+	Copy   Op = "copy"
+	Delete Op = "delete"
+)
+
+// Request is a request that a Proxy has seen.
+type Request struct {
+	Op Op
+	// Key is the object, a copy's target or a listing's prefix. It is empty if S3 deletes several objects.
+	Key string
+	// Offset and Length are the range of a Read. A Length of -1 means to the end.
+	Offset, Length int64
+	// Sent counts the bytes of the request's body, and Bytes those of the response's.
+	Sent, Bytes int64
+	// HTTP is the request itself, without its body. A hook may change its headers.
+	HTTP *http.Request
+}
+
+// String returns the kind, the key and the range.
+func (r Request) String() string { return fmt.Sprintf("%s %q %d+%d", r.Op, r.Key, r.Offset, r.Length) }
+
+// Is matches the requests of some kinds.
+func Is(ops ...Op) func(Request) bool {
+	return func(r Request) bool { return slices.Contains(ops, r.Op) }
+}
+
+// describe interprets a request to a bucket, or to a web server if the bucket's name is empty.
+func describe(req *http.Request, bucket string) *Request {
+	r := &Request{HTTP: req, Length: -1}
+	var last int64
+	if _, err := fmt.Sscanf(cmp.Or(req.Header.Get("Range"), req.Header.Get("X-Ms-Range")), "bytes=%d-%d", &r.Offset, &last); err == nil {
+		r.Length = last - r.Offset + 1
+	}
+	q := req.URL.Query()
+	service, key, _ := strings.Cut(req.URL.Path, "/"+bucket)
+	isGoogle := strings.HasSuffix(service, "/storage/v1/b")
+	if isGoogle {
+		key = cmp.Or(q.Get("name"), strings.TrimPrefix(key, "/o"))
+	}
+	r.Key = strings.TrimPrefix(key, "/")
+	_, target, isRewrite := strings.Cut(key, "/rewriteTo/b/"+bucket+"/o/")
+	isGet, isUpload := req.Method == http.MethodGet, q.Has("uploadId") || q.Has("upload_id")
+	switch {
+	case isGet && r.Key == "":
+		r.Op, r.Key = List, q.Get("prefix")
+	case req.Method == http.MethodHead, isGet && isGoogle && !q.Has("alt"):
+		r.Op = Stat
+	case isGet:
+		r.Op = Read
+	case isRewrite:
+		r.Op, r.Key = Copy, target
+	case req.Header.Get("X-Amz-Copy-Source") != "", req.Header.Get("X-Ms-Copy-Source") != "":
+		r.Op = Copy
+	case req.Method == http.MethodDelete && !isUpload, q.Has("delete"):
+		r.Op = Delete
+	case req.Method == http.MethodPut && isUpload, q.Has("blockid"):
+		r.Op = Part
+	default:
+		r.Op = Write
+	}
+	return r
+}

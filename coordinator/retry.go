@@ -56,7 +56,7 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 	var spec []byte
 	if sj.Phase == state.PhaseDone && wire.HasFiles(sj.Spec) {
-		spec = wire.RetrySpec(sj.Spec, sj.Again+1)
+		spec = wire.RetrySpec(sj.Spec, sj.Again+1, sj.Retriable() && sj.Combines())
 	}
 	switch a := l.step(ledger.JobRetried{Job: sj.ID, Spec: spec}); {
 	case a.Code == ledger.AnswerNothing:

@@ -83,7 +83,7 @@ func reopen(s *state.State, j *state.Job, now plan.Time) error {
 		j.Rested, j.Ended = j.Rested+now.Sub(j.Ended), now
 		return nil
 	case j.Phase == state.PhaseDone && wire.HasFiles(j.Spec):
-		f.Spec = wire.RetrySpec(j.Spec, j.Again+1)
+		f.Spec = wire.RetrySpec(j.Spec, j.Again+1, j.Combines())
 		return s.Apply(f)
 	}
 	err := s.Apply(f)

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/raw"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // Submission converts a user's request into a ledger event. The spec must be valid.
@@ -91,16 +92,23 @@ func unmarshal[M any, P interface {
 // retried matches the suffix of a retry's output folder.
 var retried = regexp.MustCompile(`-retry-[0-9]+$`)
 
-// RetrySpec returns the encoded spec for a job's nth retry. Its files go to FOLDER-retry-n, and
-// never overwrite anything.
-func RetrySpec(spec []byte, n int) []byte {
+// RetrySpec returns the encoded spec for the nth retry of a done job, which never overwrites anything. If the job
+// appends, and the retry writes only the missing records, they are appended too. Other files go to FOLDER-retry-n.
+func RetrySpec(spec []byte, n int, whole bool) []byte {
 	again := Spec(spec)
 	files := again.GetSink().GetFiles()
+	if files.GetAppend() && !whole {
+		return spec
+	}
 	folder := strings.TrimRight(files.GetFolder(), "/")
 	if n > 1 { // the folder may have the previous retry's suffix
 		folder = retried.ReplaceAllString(folder, "")
 	}
-	files.Folder, files.Overwrite = fmt.Sprintf("%s-retry-%d", folder, n), false
+	if location.IsURL(folder) && location.Of(folder).Key == "" { // the suffix would name another bucket
+		folder += "/_output"
+	}
+	files.Folder = fmt.Sprintf("%s-retry-%d", folder, n)
+	files.Overwrite, files.Append, files.OverwritePartitions = false, false, false
 	return plan.Marshal(again)
 }
 

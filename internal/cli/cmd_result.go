@@ -47,7 +47,7 @@ func (a *app) result(ctx context.Context, conn *connection, id string, o *report
 		return err
 	}
 	defer r.close()
-	if err := r.openOutput(); err != nil {
+	if err := r.openOutput(ctx); err != nil {
 		return err
 	}
 	return r.finish(runner.Follow(ctx, conn.Client, id, r.runnerOptions()), func() error {

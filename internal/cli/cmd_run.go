@@ -198,7 +198,7 @@ func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*
 		return nil, err
 	}
 	r.note(job.Warning, false)
-	if err := r.openOutput(); err != nil {
+	if err := r.openOutput(ctx); err != nil {
 		r.close()
 		return nil, err
 	}

@@ -20,7 +20,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/runner"
 )
 
@@ -125,6 +127,9 @@ func inheritedFile(fd int, path string) (*os.File, error) {
 // of the job, is another output of the command, or is inside the output folder.
 func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag string) error {
 	path := files.outputs[flag]
+	if location.IsURL(path) && readsObject(ctx, files.spec, path) {
+		return errIsInput(path, flag)
+	}
 	info, err := os.Stat(path)
 	if err != nil || info.Mode()&fs.ModeCharDevice != 0 { // several flags may write to a terminal or /dev/null
 		return nil
@@ -141,9 +146,13 @@ func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag stri
 		return usage("%s is in the output folder, which can hold only the result: give --%s a file outside %s", path, flag, folder)
 	}
 	if a.isInput(ctx, files.spec, info) {
-		return usage("%s is also an input of the job: give --%s another file, or narrow the input", path, flag)
+		return errIsInput(path, flag)
 	}
 	return nil
+}
+
+func errIsInput(path, flag string) error {
+	return usage("%s is also an input of the job: give --%s another file, or narrow the input", path, flag)
 }
 
 func isSameFile(path string, file fs.FileInfo) bool {
@@ -183,12 +192,35 @@ func (a *app) isInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo) b
 	if runner.ReadsStdin(spec) && isOpenAs(a.stdin, file) {
 		return true
 	}
+	return readsAny(ctx, spec, "", func(path string) bool { return isSameFile(path, file) })
+}
+
+// readsObject reports whether a job reads the object at a URL.
+func readsObject(ctx context.Context, spec *pb.JobSpec, url string) bool {
+	var anywhere *roots.Roots
+	b, key, err := anywhere.Bucket(url)
+	if err != nil || location.Of(url).IsWeb() {
+		return false
+	}
+	_, err = b.Stat(ctx, key) // a new object needs no listing of the input
+	return err == nil && readsAny(ctx, spec, location.Of(url).Bucket, func(path string) bool { return path == url })
+}
+
+// readsAny reports whether a job's source or tables have a matching file in a bucket. The bucket "" is this machine.
+func readsAny(ctx context.Context, spec *pb.JobSpec, bucket string, matches func(path string) bool) bool {
 	includes := func(s *pb.Source) bool {
 		return slices.ContainsFunc(s.GetFiles(), func(pattern string) bool {
+			start := s.GetFolder()
+			if location.IsAbs(pattern) {
+				start = pattern
+			}
+			if location.Of(start).Bucket != bucket {
+				return false
+			}
 			// Expand each pattern separately, so that an invalid one doesn't hide the matches of the
 			// others. Errors are ignored here, because the job reports them when it starts.
 			found, _ := source.ListNames(ctx, &pb.Source{Folder: s.GetFolder(), Files: []string{pattern}, Hidden: s.GetHidden()}, source.Options{})
-			return slices.ContainsFunc(found, func(f *pb.Fragment) bool { return isSameFile(f.GetPath(), file) })
+			return slices.ContainsFunc(found, func(f *pb.Fragment) bool { return matches(f.GetPath()) })
 		})
 	}
 	return includes(spec.GetSource()) || slices.ContainsFunc(catalog.Tables(ctx, spec), func(t *pb.Table) bool { return includes(t.GetSource()) })

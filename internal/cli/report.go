@@ -147,12 +147,12 @@ func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpe
 
 // openOutput opens r.out, the destination of the job's result: the --output file or standard output.
 // For a new job, it also records in r.spec which format the job must produce.
-func (r *reporter) openOutput() (err error) {
+func (r *reporter) openOutput(ctx context.Context) (err error) {
 	switch o := r.options; {
 	case o.file == os.DevNull:
 		r.out = output.New(io.Discard, nil)
 	case o.file != "":
-		if r.out, err = output.Create(o.file, o.overwrite); err != nil {
+		if r.out, err = output.Create(ctx, o.file, o.overwrite); err != nil {
 			return r.withStatus(err)
 		}
 	case r.spec.GetSink().GetFiles() == nil && slices.Contains([]string{o.stats, o.deadLetters, r.app.events.path}, jobflags.Stdout):

@@ -9,11 +9,11 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"syscall"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/store"
 	framing "github.com/millrace/millrace/internal/store/output"
 )
@@ -48,10 +48,10 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 	c := &claim{Folder: folder, Spec: fmt.Sprintf("%x", sha256.Sum256(spec)), Stream: r.spec.GetFollow() != nil, store: all}
 	c.Host, _ = os.Hostname() // if the host name is unknown, mayBeRunning assumes that a claim's process still runs
 	if files := r.spec.GetSink().GetFiles(); files != nil && err == nil {
-		c.Output, err = filepath.Abs(files.GetFolder())
+		c.Output, err = location.Abs(location.Clean(files.GetFolder()))
 	}
 	held := c.Output
-	if key != "" {
+	if key != "" || sharesOutput(r.spec) {
 		held = folder
 	}
 	if err != nil || held == "" {
@@ -192,4 +192,10 @@ func discardOutput(job, folder string) error {
 	}
 	spec := &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}
 	return sink.In(nil, &pb.JobContext{JobId: job, Spec: spec}).Discard(context.Background())
+}
+
+// sharesOutput reports whether other jobs may write to the job's output folder, too.
+func sharesOutput(spec *pb.JobSpec) bool {
+	files := spec.GetSink().GetFiles()
+	return files.GetAppend() || files.GetOverwritePartitions()
 }

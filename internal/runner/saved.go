@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -47,7 +48,7 @@ func (r *run) runSaving(ctx context.Context, local Local, config embedded.Config
 		limits.Exceeded = nil // the job reports a query that can't be parsed, and ends in order
 		return fingerprintOf(duckdb.WithLimits(context.WithoutCancel(ctx), limits), r.spec)
 	})
-	if err := s.prepare(&config); err != nil {
+	if err := s.prepare(ctx, &config); err != nil {
 		return err
 	}
 	cluster, err := embedded.Start(config)
@@ -65,12 +66,12 @@ func (r *run) runSaving(ctx context.Context, local Local, config embedded.Config
 }
 
 // prepare configures the cluster to continue the earlier run, or else removes obsolete saved runs.
-func (s *savingRun) prepare(config *embedded.Config) error {
+func (s *savingRun) prepare(ctx context.Context, config *embedded.Config) error {
 	m := &s.manifest
 	m.Args, m.Version = s.local.Args, s.local.Version
 	m.WorkDir, _ = os.Getwd() // --continue reports a missing folder
 	if files := s.spec.GetSink().GetFiles(); files != nil {
-		m.Output = absolute(m.WorkDir, files.GetFolder())
+		m.Output = location.Clean(absolute(m.WorkDir, files.GetFolder()))
 	}
 	switch {
 	case len(s.copies) > 0:
@@ -80,7 +81,7 @@ func (s *savingRun) prepare(config *embedded.Config) error {
 		config.RetainBytes = maxQueryResult
 	}
 	if s.earlier == nil {
-		s.prune(sink.HasStaging(m.Output)) // an earlier run's files would block the output folder
+		s.prune(func() bool { return sink.HasStaging(ctx, m.Output) }) // an earlier run's files would block the output folder
 		return nil
 	}
 	switch restart, err := s.compare(); {
@@ -106,14 +107,18 @@ func (s *savingRun) prepare(config *embedded.Config) error {
 	return nil
 }
 
-// prune removes the expired saved runs and, if asked, those with this run's output folder.
-func (s *savingRun) prune(sameOutput bool) {
-	output := ""
-	if sameOutput {
-		output = s.manifest.Output
+// prune removes the expired saved runs, and those that this run supersedes if needed says so. They have its output
+// folder and, if that is shared, its definition.
+func (s *savingRun) prune(needed func() bool) {
+	var superseded func(*SavedRun) bool
+	if s.manifest.Output != "" {
+		superseded = func(old *SavedRun) bool {
+			sameJob := !sharesOutput(s.spec) || old.Definition == s.definition()
+			return old.Output == s.manifest.Output && sameJob && needed()
+		}
 	}
 	if folder, err := savedFolder(); err == nil {
-		pruneSaved(folder, maxSavedBytes, output)
+		pruneSaved(folder, maxSavedBytes, superseded)
 	}
 }
 
@@ -174,7 +179,7 @@ func (s *savingRun) resume(ctx, calls context.Context) error {
 func (s *savingRun) close(cluster *embedded.Cluster, interrupted bool) error {
 	job := s.latest.Load()
 	if isDone(job) && s.earlier == nil && s.manifest.Output != "" {
-		s.prune(true)
+		s.prune(func() bool { return true })
 	}
 	worked := job.GetStats().GetBatchesDone() > 0 && time.Since(s.started) > cmp.Or(s.local.SaveAfter, DefaultSaveAfter)
 	switch finished := isDone(job) && !s.undelivered && (!job.GetRetriable() || s.local.AllowBad); {
@@ -198,7 +203,7 @@ func (s *savingRun) save(cluster *embedded.Cluster, job *pb.Job) error {
 		m.Fingerprint.Input = s.earlier.Fingerprint.Input
 	}
 	if s.readsResult() && s.summary.GetOutput() != nil { // the next run replaces this run's file
-		m.Written = fileVersion(s.summary.GetOutput().GetPath())
+		m.Written = outputVersion(s.summary.GetOutput().GetPath())
 	} else if s.local.Continues != nil {
 		m.Written = s.local.Continues.Written
 	}

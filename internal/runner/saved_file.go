@@ -17,6 +17,8 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/store"
 )
 
@@ -77,7 +79,7 @@ func OpenSaved(id string) (*SavedRun, error) {
 	if err != nil {
 		return nil, err
 	}
-	pruneSaved(folder, maxSavedBytes, "")
+	pruneSaved(folder, maxSavedBytes, nil)
 	s, err := openSaved(filepath.Join(folder, id))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, invalid("there is no saved run %s in %s: it has finished, is older than 7 days, or has made room for a later run; start the job again", id, folder)
@@ -140,7 +142,21 @@ func (s *SavedRun) damaged(err error) error {
 // Wrote reports whether a file holds the run's partial result, which its continuation may replace. The run
 // may be nil.
 func (s *SavedRun) Wrote(path string) bool {
-	return s != nil && s.Written != "" && s.Written == fileVersion(path)
+	return s != nil && s.Written != "" && s.Written == outputVersion(path)
+}
+
+// outputVersion is fileVersion for a file that may be in a bucket.
+func outputVersion(path string) string {
+	if !location.IsURL(path) {
+		return fileVersion(path)
+	}
+	var anywhere *roots.Roots
+	b, key, err := anywhere.Bucket(path)
+	if err != nil {
+		return ""
+	}
+	o, _ := b.Stat(context.Background(), key) // without a version, the user needs --overwrite
+	return o.Version
 }
 
 // Close unlocks the run.
@@ -152,8 +168,8 @@ func (s *SavedRun) remove() error {
 }
 
 // pruneSaved removes the saved runs that are too old, the oldest ones beyond a total size, and those
-// with the given output folder, unless that is empty. It ignores errors, because the next run tries again.
-func pruneSaved(folder string, maxBytes int64, output string) {
+// that are superseded, unless that function is nil. It ignores errors, because the next run tries again.
+func pruneSaved(folder string, maxBytes int64, superseded func(*SavedRun) bool) {
 	entries, _ := os.ReadDir(folder)
 	var files []fs.FileInfo
 	for _, entry := range entries {
@@ -165,12 +181,12 @@ func pruneSaved(folder string, maxBytes int64, output string) {
 	for _, info := range files {
 		maxBytes -= info.Size()
 		path, expired := filepath.Join(folder, info.Name()), maxBytes < 0 || time.Since(info.ModTime()) > maxSavedAge
-		if !expired && output == "" {
+		if !expired && superseded == nil {
 			continue
 		}
 		switch s, err := openSaved(path); {
 		case err == nil:
-			if expired || s.Output == output {
+			if expired || superseded(s) {
 				_ = s.remove()
 			}
 			_ = s.Close()
@@ -210,7 +226,7 @@ func writeSaved(id string, m *manifest, remains embedded.Remains) error {
 	if err != nil {
 		return errors.Join(err, os.Remove(file.Name()))
 	}
-	pruneSaved(folder, maxSavedBytes, "")
+	pruneSaved(folder, maxSavedBytes, nil)
 	return nil
 }
 

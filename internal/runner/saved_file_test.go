@@ -26,7 +26,7 @@ func TestTheOldestSavedRunsMakeRoom(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer used.Close()
-	pruneSaved(folder, 15_000, "")
+	pruneSaved(folder, 15_000, nil)
 	if err := os.Truncate(filepath.Join(folder, "new"), 5_000); err != nil {
 		t.Fatal(err)
 	}

@@ -1,9 +1,7 @@
 package runner
 
 import (
-	"io/fs"
 	"maps"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -12,7 +10,6 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/runner/output"
 )
 
@@ -21,29 +18,12 @@ func (r *run) summarize(job *pb.Job) {
 	r.summary.WallTime = durationpb.New(time.Since(r.started))
 	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {
 	case !isDone(job) || r.Explain:
-	case folder != "" && r.spec.GetFollow() != nil: // the folder also has the files of earlier runs
+	case folder != "":
 		written := job.GetStats().GetCounters()
 		r.summary.Output = &pb.SavedOutput{Path: folder, Bytes: written.GetBytesOut(), Files: written.GetFilesOut()}
-	case folder != "":
-		r.summary.Output = &pb.SavedOutput{Path: folder, Bytes: job.GetStats().GetCounters().GetBytesOut(), Files: countResultFiles(folder)}
 	case r.Output != nil:
 		r.summary.Output = r.Output.Saved()
 	}
-}
-
-// countResultFiles counts the files in an output folder. It returns 0 if this machine can't read
-// the folder.
-func countResultFiles(folder string) (files int64) {
-	err := filepath.WalkDir(folder, func(_ string, entry fs.DirEntry, err error) error {
-		if err == nil && !entry.IsDir() && !strings.HasPrefix(entry.Name(), sink.SuccessMark) {
-			files++
-		}
-		return err
-	})
-	if err != nil {
-		return 0
-	}
-	return files
 }
 
 // noteChanges emits the notes about columns that the output's format has changed. Workers report theirs as

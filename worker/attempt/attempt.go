@@ -329,6 +329,9 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 		outcome.Output.Records = records
 	}
 	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.repeated}
+	if staged, ok := out.(interface{ Files() int }); ok {
+		outcome.Counters.FilesOut = int64(staged.Files())
+	}
 	if job.GetStage().GetCut().GetSerial() {
 		outcome.Counters = &pb.Counters{RecordsOut: live.sinkRecords.Load(), BytesOut: live.sinkBytes.Load(), FilesOut: live.sinkFiles.Load()}
 	}

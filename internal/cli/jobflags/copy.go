@@ -52,9 +52,11 @@ type copyTarget struct {
 	partitionBy []string
 	perThread   bool
 	overwrite   *bool
+
+	appends, overwritesPartitions bool
 }
 
-var copyOptions = strings.Fields("format header delimiter compression row_group_size partition_by per_thread_output overwrite")
+var copyOptions = strings.Fields("format header delimiter compression row_group_size partition_by per_thread_output overwrite overwrite_partitions append")
 
 // fixedCopyOptions have only one supported value.
 var fixedCopyOptions = map[string]string{"quote": `"`, "escape": `"`, "null": "", "nullstr": "", "array": "false", "write_partition_columns": "false"}
@@ -90,8 +92,12 @@ func (c *copyTarget) set(v script.Value) (err error) {
 	case "overwrite":
 		yes, err = v.Bool()
 		c.overwrite = &yes
-	case "overwrite_or_ignore", "append":
-		return errors.New("is not supported, because a folder holds one result: write OVERWRITE to replace all of its files, or choose a new folder")
+	case "append":
+		c.appends, err = v.Bool()
+	case "overwrite_partitions":
+		c.overwritesPartitions, err = v.Bool()
+	case "overwrite_or_ignore":
+		return errors.New("is not supported: write OVERWRITE to replace all files, OVERWRITE_PARTITIONS to replace the partitions that are written, or APPEND")
 	default:
 		if only, fixed := fixedCopyOptions[v.Name]; !fixed {
 			return errors.New("is not supported: the options are " + strings.Join(copyOptions, ", "))
@@ -126,7 +132,9 @@ func (c *copyTarget) apply(job *Job) error {
 		if empties && !c.asksForFolder() { // DuckDB would touch no file
 			return fmt.Errorf("OVERWRITE would remove all files in the folder %s: add PER_THREAD_OUTPUT if you mean that, or name a file", c.path)
 		}
-		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Overwrite: empties}
+		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Overwrite: empties, Append: c.appends, OverwritePartitions: c.overwritesPartitions}
+	case c.appends || c.overwritesPartitions:
+		return errors.New("APPEND and OVERWRITE_PARTITIONS add files to a folder: name one, as in TO 'out/'")
 	case job.Spec.GetFollow() != nil:
 		return errors.New("a stream never ends, so it can't finish one file: write to a folder, as in TO 'out/'")
 	case c.path != "/dev/stdout":
@@ -139,7 +147,7 @@ func (c *copyTarget) apply(job *Job) error {
 func (c *copyTarget) asksForFolder() bool { return c.perThread || len(c.partitionBy) > 0 }
 
 func (c *copyTarget) isFolder() bool {
-	return c.asksForFolder() || strings.HasSuffix(c.path, "/") || strings.Contains(c.path, "://")
+	return c.asksForFolder() || endsAsFolder(c.path)
 }
 
 // compress gives a Parquet sink its options. The name of any other file decides its compression.

@@ -9,14 +9,20 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // Stdout is the value of --output that means standard output.
 const Stdout = "-"
 
+// endsAsFolder reports whether a path ends with a slash, or is a whole bucket.
+func endsAsFolder(path string) bool {
+	return strings.HasSuffix(path, "/") || location.IsURL(path) && location.Of(path).Key == ""
+}
+
 // isFileName reports whether a value of --output names a file and not a folder.
 func isFileName(path string) bool {
-	if strings.HasSuffix(path, "/") || strings.Contains(path, "://") {
+	if endsAsFolder(path) {
 		return false
 	}
 	if info, err := os.Stat(path); err == nil && info.IsDir() {

@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // Target is the destination of one job's result. It keeps no state in memory, so each method may run in another
@@ -55,5 +56,8 @@ type FileTarget interface {
 // In returns a job's output folder, below a worker's roots. It touches no file. It uses the job's ID, retry
 // number and sink, and the plan's result format, marker and input folder.
 func In(r *roots.Roots, job *pb.JobContext) FileTarget {
+	if location.IsURL(job.GetSpec().GetSink().GetFiles().GetFolder()) {
+		return inBucket(r, layoutOf(job))
+	}
 	return &Folder{layout: layoutOf(job), roots: r}
 }

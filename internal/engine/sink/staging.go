@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // The staging folder's entries, beside the attempts' files. Only the planner creates them: a late
@@ -148,8 +149,12 @@ func (f *Folder) save(staging string) error {
 	return f.roots.RemoveAll(kept)
 }
 
-// HasStaging reports whether a folder on this machine holds a job's uncommitted files.
-func HasStaging(folder string) bool {
+// HasStaging reports whether a folder holds a job's uncommitted files.
+func HasStaging(ctx context.Context, folder string) bool {
+	if location.IsURL(folder) {
+		jobs, _ := inBucket(nil, layout{path: folder}).otherJobs(ctx) // the job reports a bucket that can't be listed
+		return len(jobs) > 0
+	}
 	var anywhere *roots.Roots
 	entries, _ := anywhere.ReadDir(folder) // a missing folder holds none
 	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), stagingPrefix) })

@@ -165,6 +165,9 @@ func OutputOf(files ...*pb.OutputFile) (*pb.Output, error) {
 	return out, nil
 }
 
+// Files returns the number of files that were written.
+func (w *fileWriter) Files() int { return len(w.files) }
+
 // Abandon implements Writer.
 func (w *fileWriter) Abandon() {
 	w.staging.abandon(w.files)

@@ -45,6 +45,18 @@ func readFailed(ctx context.Context, f *pb.Fragment, err error) error {
 	case errors.Is(err, fs.ErrNotExist): // Google gives this answer for a replaced object, too
 		failure = processor.Fatal("%s was deleted or has changed since it was planned: run the job again", f.GetName())
 	}
+	return report(ctx, failure)
+}
+
+// ReportFailure is readFailed for any other request, such as a write.
+func ReportFailure(ctx context.Context, err error) error {
+	if failure := RequestFailure(err); failure != nil {
+		return report(ctx, failure)
+	}
+	return err
+}
+
+func report(ctx context.Context, failure *processor.Failure) error {
 	if first, ok := ctx.Value(watchKey{}).(*atomic.Pointer[processor.Failure]); ok {
 		first.CompareAndSwap(nil, failure)
 	}

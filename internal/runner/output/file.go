@@ -1,13 +1,9 @@
 package output
 
 import (
-	"cmp"
-	"crypto/rand"
+	"context"
 	"errors"
-	"fmt"
 	"io"
-	"io/fs"
-	"os"
 	"path/filepath"
 	"strings"
 
@@ -15,27 +11,35 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/location"
 )
 
-// file is a single output file that the client writes, as in `-o out.parquet`. The result goes to a
-// temporary file first. That file is renamed when the result is complete.
+// file is a single output file that the client writes, as in `-o out.parquet`.
 type file struct {
-	path      string // as the user typed it
-	overwrite bool
-
-	target     string // the final destination: path, with symbolic links resolved
-	temp       *os.File
-	tempPath   string
-	unnamed    bool           // temp has no name yet (O_TMPFILE); commit links it to tempPath
-	compressor io.WriteCloser // writes to temp; nil before the first write
-	unsent     int            // bytes written since the last call of startWriteback
-	saved      fs.FileInfo    // describes the finished file; nil until commit
+	path       string // as the user typed it
+	draft      draft
+	compressor io.WriteCloser  // writes to draft; nil before the first write
+	saved      *pb.SavedOutput // nil until commit
 }
 
-// Create returns a Writer for the file at path. The path's extension selects the format and the
+// draft holds a file's bytes out of sight until the result is complete.
+type draft interface {
+	io.Writer
+	// truncate discards the bytes.
+	truncate() error
+	// commit makes the file appear, and returns its size in bytes.
+	commit() (int64, error)
+	// close removes whatever is temporary.
+	close()
+}
+
+// tempPrefix begins a temporary file's name. The dot hides it from the input patterns of other jobs.
+const tempPrefix = ".millrace-"
+
+// Create returns a Writer for the file at a path or URL. The extension selects the format and the
 // compression. The file appears only when Commit is called. The caller must close the Writer.
-func Create(path string, overwrite bool) (*Writer, error) {
-	f := &file{path: path, overwrite: overwrite}
+func Create(ctx context.Context, path string, overwrite bool) (_ *Writer, err error) {
+	f := &file{path: path}
 	if ext := source.Unwritable(path); ext != "" {
 		return nil, api.Errorf(api.Invalid, "can't write %s files: use .parquet, .arrow, .csv, .json or .txt, and .gz or .zst to compress text. "+
 			"For a folder, write %s/; for a program's own output, redirect standard output", ext, path)
@@ -43,18 +47,13 @@ func Create(path string, overwrite bool) (*Writer, error) {
 	if ext := strings.ToLower(filepath.Ext(path)); ext != f.extension() && source.FormatCalled(path) > pb.Format_FORMAT_JSON {
 		return nil, api.Errorf(api.Invalid, "can't write %s: only text, CSV and JSON can be compressed this way; remove %s", path, ext)
 	}
-	old, err := os.Stat(path)
-	switch {
-	case errors.Is(err, fs.ErrNotExist):
-	case err != nil:
-		return nil, err
-	case !old.Mode().IsRegular():
-		return nil, api.Errorf(api.Invalid, "%s is not a regular file: give --output a file name, or redirect standard output", path)
-	case !overwrite:
-		return nil, f.errExists()
+	if location.IsURL(path) {
+		f.draft, err = createObject(ctx, path, overwrite)
+	} else {
+		f.draft, err = createLocal(path, overwrite)
 	}
-	if err := f.createTemp(old); err != nil {
-		return nil, fmt.Errorf("can't create a file in the folder %s: %w", filepath.Dir(f.target), cmp.Or(errors.Unwrap(err), err))
+	if err != nil {
+		return nil, err
 	}
 	return &Writer{to: f, file: f}, nil
 }
@@ -83,22 +82,21 @@ func (w *Writer) Commit() error {
 // Saved returns the path and size of the output file after Commit. It returns nil if no file was
 // committed.
 func (w *Writer) Saved() *pb.SavedOutput {
-	if w.file == nil || w.file.saved == nil {
+	if w.file == nil {
 		return nil
 	}
-	return &pb.SavedOutput{Path: strings.ToValidUTF8(w.file.path, "\uFFFD"), Bytes: w.file.saved.Size()}
+	return w.file.saved
 }
 
 // Close removes the temporary file, if there is one.
 func (w *Writer) Close() {
 	if w.file != nil {
-		w.file.temp.Close()
-		os.Remove(w.file.tempPath)
+		w.file.draft.close()
 	}
 }
 
-func (f *file) errExists() error {
-	return api.Errorf(api.Conflict, "%s already exists: add --overwrite to replace it", f.path)
+func errExists(path string) error {
+	return api.Errorf(api.Conflict, "%s already exists: add --overwrite to replace it", path)
 }
 
 // extension returns the file's extension, ignoring a compression suffix: ".csv" for out.csv.gz. It
@@ -130,83 +128,33 @@ func (f *file) formatFor(produced pb.Format) string {
 	return api.ShortName(named)
 }
 
-// createTemp creates the temporary file. The parameter old describes the file that the output replaces,
-// and is nil for a new file. The temporary file gets the old file's permissions.
-func (f *file) createTemp(old fs.FileInfo) (err error) {
-	resolved, _ := filepath.EvalSymlinks(f.path) // empty for a new file
-	f.target = cmp.Or(resolved, f.path)
-	folder, _ := filepath.Split(f.target)
-	// The leading dot hides the file from the input patterns of other jobs.
-	f.tempPath = folder + ".millrace-" + rand.Text()
-	mode := fs.FileMode(0o666)
-	if old != nil {
-		mode = old.Mode().Perm()
-	}
-	if f.temp, f.unnamed = createUnnamed(folder+".", mode); !f.unnamed {
-		f.temp, err = os.OpenFile(f.tempPath, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
-	}
-	return err
-}
-
-// writebackBytes is how much output accumulates before the kernel is asked to write it to disk. Writing
-// while the job runs keeps the final sync short.
-const writebackBytes = 8 << 20
-
-// Write appends to the temporary file, with the compression that the file's name implies.
+// Write appends to the draft, with the compression that the file's name implies.
 func (f *file) Write(p []byte) (n int, err error) {
 	if f.compressor == nil {
-		if f.compressor, err = sink.Compressed(f.temp, f.path, p); err != nil {
+		if f.compressor, err = sink.Compressed(f.draft, f.path, p); err != nil {
 			return 0, err
 		}
-	}
-	if f.unsent += len(p); f.unsent >= writebackBytes {
-		f.unsent = 0
-		startWriteback(f.temp)
 	}
 	return f.compressor.Write(p)
 }
 
-// commit syncs the temporary file and moves it into place.
 func (f *file) commit() error {
 	if _, err := f.Write(nil); err != nil { // an empty result still needs the compression's header
 		return err
 	}
-	if err := errors.Join(f.compressor.Close(), f.temp.Sync()); err != nil {
+	if err := f.compressor.Close(); err != nil {
 		return err
 	}
-	if f.unnamed {
-		if err := linkUnnamed(f.temp, f.tempPath); err != nil {
-			return err
-		}
-	}
-	err := f.rename()
+	size, err := f.draft.commit()
 	if err == nil {
-		f.saved, err = f.temp.Stat()
+		f.saved = &pb.SavedOutput{Path: strings.ToValidUTF8(f.path, "\uFFFD"), Bytes: size}
 	}
 	return err
 }
 
-// rename gives the temporary file its final name. Without --overwrite, rename fails if another file with
-// that name has appeared while the job ran.
-func (f *file) rename() error {
-	if !f.overwrite {
-		if os.Link(f.tempPath, f.target) == nil {
-			return nil
-		}
-		// The link failed. Either the target exists, or the file system lacks hard links and needs
-		// os.Rename.
-		if _, err := os.Lstat(f.target); err == nil {
-			return f.errExists()
-		}
-	}
-	return os.Rename(f.tempPath, f.target)
-}
-
-// truncate empties the temporary file.
 func (f *file) truncate() (err error) {
 	if f.compressor != nil {
 		err, f.compressor = f.compressor.Close(), nil
 	}
-	_, seekErr := f.temp.Seek(0, io.SeekStart)
-	return errors.Join(err, seekErr, f.temp.Truncate(0))
+	return errors.Join(err, f.draft.truncate())
 }

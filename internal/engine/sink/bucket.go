@@ -1,0 +1,273 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"slices"
+	"strings"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
+)
+
+const (
+	// maxKeyBytes is the longest key that all clouds accept.
+	maxKeyBytes = 1024
+	// maxWordBytes limits the objects that hold a marker or a verdict.
+	maxWordBytes = 64
+)
+
+// emptyName is the staged object that the commit copies to make the success mark.
+const emptyName = "empty"
+
+// bucketFolder is a job's output folder in a bucket.
+//
+// A bucket can't rename, so the commit copies the staged objects. A late copy fails, because its source is gone.
+// Nothing stops a late delete, because some servers ignore conditions. So the marker is checked before each round
+// of deletes, and is the first object that the cleanup removes.
+type bucketFolder struct {
+	layout
+	bucket  bucket.Bucket
+	refused error  // why bucket is nil
+	prefix  string // of all keys: empty, or with a slash at its end
+}
+
+func inBucket(r *roots.Roots, l layout) *bucketFolder {
+	f := &bucketFolder{layout: l}
+	f.path = location.Clean(f.path)
+	if f.bucket, f.prefix, f.refused = r.WritableBucket(f.path); f.refused != nil {
+		f.refused = processor.Unable("the output folder: %v", f.refused)
+	}
+	if f.prefix != "" {
+		f.prefix += "/"
+	}
+	return f
+}
+
+// staged returns the key of a name in the staging folder.
+func (f *bucketFolder) staged(name string) string { return f.prefix + f.hidden() + "/" + name }
+
+// Check fails if the folder's name is an object's, or if the folder has objects and the job needs it empty.
+func (f *bucketFolder) Check(ctx context.Context) error {
+	if f.refused != nil {
+		return f.refused
+	}
+	if f.prefix != "" { // other errors don't count, because a policy may allow only the keys below the folder
+		if o, err := f.bucket.Stat(ctx, strings.TrimSuffix(f.prefix, "/")); errors.Is(err, bucket.ErrUnavailable) {
+			return err
+		} else if err == nil && o.Size > 0 {
+			return processor.Fatal("the output folder %s is an object: name a folder", f.path)
+		}
+	}
+	if f.mode != needsEmpty {
+		return nil
+	}
+	for o, err := range f.bucket.List(ctx, f.prefix, "", false) {
+		if err != nil {
+			return err
+		}
+		if first := f.entryOf(o.Key); first != f.hidden() {
+			return f.notEmpty(first)
+		}
+	}
+	return nil
+}
+
+// entryOf returns the first name of a key below the folder.
+func (f *bucketFolder) entryOf(key string) string {
+	first, _, _ := strings.Cut(strings.TrimPrefix(key, f.prefix), "/")
+	return first
+}
+
+// CheckInputs implements FileTarget.
+func (f *bucketFolder) CheckInputs(inputs []*pb.Fragment) error {
+	for _, input := range inputs {
+		if f.mode.removes() && within(input.GetPath(), f.path) {
+			return f.holdsInput(input.GetPath())
+		}
+	}
+	return nil
+}
+
+// Mark implements Target.
+func (f *bucketFolder) Mark(ctx context.Context) (string, error) {
+	if f.refused != nil {
+		return "", f.refused
+	}
+	if _, err := f.propose(ctx, emptyName, ""); err != nil {
+		return "", err
+	}
+	return f.propose(ctx, markerName, strings.ToLower(rand.Text()))
+}
+
+// propose stages an object with a word, unless another process was first. It returns the word that is stored.
+func (f *bucketFolder) propose(ctx context.Context, name, word string) (string, error) {
+	err := f.bucket.Create(ctx, f.staged(name), strings.NewReader(word))
+	if errors.Is(err, fs.ErrExist) {
+		return f.read(ctx, name, maxWordBytes)
+	}
+	return word, err
+}
+
+// read returns the start of a staged object.
+func (f *bucketFolder) read(ctx context.Context, name string, maxBytes int64) (string, error) {
+	from, err := f.bucket.Read(ctx, bucket.Object{Key: f.staged(name)}, 0, -1)
+	if err != nil {
+		return "", err
+	}
+	defer from.Close()
+	text, err := io.ReadAll(io.LimitReader(from, maxBytes))
+	return string(text), err
+}
+
+// unmarked is the error for a staging folder without the job's marker.
+type unmarked struct{ error }
+
+// Unwrap returns the failure.
+func (u unmarked) Unwrap() error { return u.error }
+
+func isUnmarked(err error) bool { return errors.As(err, new(unmarked)) }
+
+// checkMarker fails unless the staging folder has the job's marker.
+func (f *bucketFolder) checkMarker(ctx context.Context) error {
+	if f.refused != nil {
+		return f.refused
+	}
+	marker, err := f.read(ctx, markerName, maxWordBytes)
+	if errors.Is(err, fs.ErrNotExist) || err == nil && marker != f.marker {
+		return unmarked{processor.Unable("this worker does not see the marker of the job in the output folder %s: "+
+			"another job has overwritten the folder, or the workers use different endpoints for the bucket", f.path)}
+	}
+	return err
+}
+
+// Begin implements Target.
+func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits []*pb.Split) (Writer, error) {
+	if err := f.checkMarker(ctx); err != nil {
+		return nil, err
+	}
+	return f.newWriter(newUploader(ctx, f.bucket, f.staged("")), worker, attempt, splits)
+}
+
+// List implements Target.
+func (f *bucketFolder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitList, error) {
+	if err := f.checkMarker(ctx); err != nil {
+		return nil, err
+	}
+	if err := f.checkFolders(files); err != nil {
+		return nil, err
+	}
+	names, err := f.names(files)
+	if err != nil {
+		return nil, err
+	}
+	if err := f.checkFiles(ctx, files); err != nil {
+		return nil, err
+	}
+	list := &pb.CommitList{Files: files}
+	switch {
+	case f.mode.removes():
+		list.Remove, err = f.others(ctx, f.cleared(files), names)
+	case f.mode == needsEmpty: // another job may have written there since this one was planned
+		err = f.Check(ctx)
+	case f.pattern != "":
+		_, err = f.replaced(ctx, files)
+	}
+	return list, err
+}
+
+// checkFiles checks that every file is staged, has its size, and can have its name.
+func (f *bucketFolder) checkFiles(ctx context.Context, files []*pb.OutputFile) error {
+	sizes := make(map[string]int64, len(files))
+	for o, err := range f.bucket.List(ctx, f.staged(""), "", false) {
+		if err != nil {
+			return err
+		}
+		sizes[o.Key] = o.Size
+	}
+	for _, file := range files {
+		if size, ok := sizes[f.staged(file.GetAside())]; !ok || size != file.GetBytes() {
+			return processor.InputGone("the output file %s that worker %s wrote is gone from %s, or has changed: run the job again",
+				file.GetAside(), file.GetWorker(), f.path)
+		}
+		if key := f.prefix + file.GetName(); len(key) > maxKeyBytes {
+			return processor.Fatal("the output file %.100s… in %s would have a key of %d bytes, and at most %d are possible: use shorter names",
+				file.GetName(), f.path, len(key), maxKeyBytes)
+		}
+	}
+	return nil
+}
+
+// others lists the success mark, and the objects in some subfolders that are neither staged nor result files.
+func (f *bucketFolder) others(ctx context.Context, folders []string, isFile map[string]bool) ([][]byte, error) {
+	if len(folders) == 0 {
+		return nil, nil
+	}
+	found := make([][][]byte, len(folders))
+	err := atOnce(ctx, folders, func(i int, folder string) error {
+		for o, err := range f.bucket.List(ctx, f.prefix+folder, "", false) {
+			switch name := strings.TrimPrefix(o.Key, f.prefix); {
+			case err != nil:
+				return fmt.Errorf("list the output folder: %w", err)
+			case isFile[name], name == SuccessMark, isStaging(name):
+			case hasDots(name):
+				return f.taken(name)
+			default:
+				found[i] = append(found[i], []byte(name))
+			}
+		}
+		return nil
+	})
+	return append([][]byte{[]byte(SuccessMark)}, slices.Concat(found...)...), err
+}
+
+// isStaging reports whether a name lies in any job's staging folder.
+func isStaging(name string) bool {
+	return strings.HasPrefix(name, stagingPrefix) && strings.Contains(name, "/")
+}
+
+// hasDots reports whether a server may take a name for one outside the folder.
+func hasDots(name string) bool { return location.Location{Key: name}.HasDots() }
+
+// replaced returns, for each file, the object that has its name, or an empty one. It fails if the job may not
+// replace such an object.
+func (f *bucketFolder) replaced(ctx context.Context, files []*pb.OutputFile) ([]bucket.Object, error) {
+	old := make([]bucket.Object, len(files))
+	if f.mode != appends && f.pattern == "" {
+		return old, nil
+	}
+	return old, atOnce(ctx, files, func(i int, file *pb.OutputFile) error {
+		o, err := f.bucket.Stat(ctx, f.prefix+file.GetName())
+		if err != nil {
+			return missingIsNil(err)
+		}
+		if old[i] = o; !f.mayReplace(file.GetName()) {
+			return f.taken(file.GetName())
+		}
+		return nil
+	})
+}
+
+// atOnce calls do for bucket.Requests items at a time. After an error it starts no more calls, but lets the others
+// end: the server might carry out a cancelled request later.
+func atOnce[T any](ctx context.Context, items []T, do func(int, T) error) error {
+	calls, running := errgroup.WithContext(ctx)
+	calls.SetLimit(bucket.Requests)
+	for i, item := range items {
+		if running.Err() != nil {
+			break
+		}
+		calls.Go(func() error { return do(i, item) })
+	}
+	return cmp.Or(calls.Wait(), ctx.Err())
+}

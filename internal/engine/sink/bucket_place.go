@@ -1,0 +1,229 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// deletesPerRound is how many objects are deleted after one check of the marker.
+const deletesPerRound = 1000
+
+// Place implements Target.
+func (f *bucketFolder) Place(ctx context.Context, list *pb.CommitList) error {
+	if err := cmp.Or(f.refused, f.verify(list)); err != nil {
+		return err
+	}
+	c := &bucketCommit{bucketFolder: f, list: list}
+	if err := c.apply(ctx); err != nil {
+		gone := f.checkMarker(ctx)
+		if !isUnmarked(gone) {
+			return err
+		}
+		if err := c.confirm(ctx); errors.Is(err, fs.ErrNotExist) {
+			return gone
+		} else if err != nil {
+			return err
+		}
+	}
+	if err := f.removeStaging(ctx); err != nil { // the job's end tries again
+		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
+	}
+	return nil
+}
+
+// verify is verifyList, and also refuses to leave the folder, and to remove new or staged files.
+func (f *bucketFolder) verify(list *pb.CommitList) error {
+	isNew := make(map[string]bool, len(list.GetFiles()))
+	for _, file := range list.GetFiles() {
+		if isNew[file.GetName()] = true; hasDots(file.GetName()) || hasDots(file.GetAside()) {
+			return f.forged(file.GetName())
+		}
+	}
+	for _, raw := range list.GetRemove() {
+		switch name := string(raw); {
+		case name == "", hasDots(name), isNew[name], isStaging(name):
+			return f.forged(name)
+		}
+	}
+	return f.verifyList(list)
+}
+
+// bucketCommit is one try to carry out a commit list.
+type bucketCommit struct {
+	*bucketFolder
+	list        *pb.CommitList
+	deletedMark bool // this try has deleted a success mark
+}
+
+// apply does everything but the cleanup. Discard can undo it until the verdict, which follows the last copy.
+func (c *bucketCommit) apply(ctx context.Context) error {
+	if err := c.checkMarker(ctx); err != nil {
+		return err
+	}
+	verdict, err := c.read(ctx, c.verdictName(), maxWordBytes)
+	if errors.Is(err, fs.ErrNotExist) {
+		if err = c.copyFiles(ctx); err == nil {
+			verdict, err = c.propose(ctx, c.verdictName(), keepVerdict)
+		}
+	}
+	if err != nil {
+		return err
+	} else if verdict != keepVerdict {
+		return processor.Fatal("the commit to %s was taken back, because the job has ended or another job overwrites the folder", c.path)
+	}
+	if err := c.complete(ctx); err != nil {
+		return fmt.Errorf("all new files are in %s, but previous files may remain, and %s may be missing: %w", c.path, SuccessMark, err)
+	}
+	return nil
+}
+
+// copyFiles removes the old success mark, if the list says so, and gives the staged files their names.
+func (c *bucketCommit) copyFiles(ctx context.Context) error {
+	if c.mode == overwrites {
+		if err := c.stopOtherJobs(ctx); err != nil {
+			return err
+		}
+	}
+	if err := c.prepareUndo(ctx, c.list); err != nil {
+		return err
+	}
+	if err := c.checkMarker(ctx); err != nil {
+		return err
+	}
+	if removesMark(c.list) {
+		if err := c.bucket.Delete(ctx, c.prefix+SuccessMark); err != nil {
+			return err
+		}
+		c.deletedMark = true
+	}
+	return atOnce(ctx, c.list.GetFiles(), func(_ int, file *pb.OutputFile) error { return c.copyOut(ctx, file) })
+}
+
+func removesMark(list *pb.CommitList) bool {
+	return slices.ContainsFunc(list.GetRemove(), func(name []byte) bool { return string(name) == SuccessMark })
+}
+
+// copyOut copies a staged file to its name.
+func (f *bucketFolder) copyOut(ctx context.Context, file *pb.OutputFile) error {
+	return f.bucket.Copy(ctx, bucket.Object{Key: f.staged(file.GetAside()), Size: file.GetBytes()}, f.prefix+file.GetName())
+}
+
+// complete removes the previous files, and marks success.
+func (c *bucketCommit) complete(ctx context.Context) error {
+	var old []string
+	for _, name := range c.list.GetRemove() {
+		if string(name) != SuccessMark {
+			old = append(old, c.prefix+string(name))
+		}
+	}
+	err := c.deleteWhileMarked(ctx, old)
+	if len(old) == 0 { // the verdict counts only if no cleanup has removed an earlier one
+		err = c.checkMarker(ctx)
+	}
+	for _, name := range []string{c.receipt(c.list), SuccessMark} {
+		if err == nil && name != "" {
+			err = c.copyOut(ctx, &pb.OutputFile{Aside: emptyName, Name: name})
+		}
+	}
+	return err
+}
+
+// deleteWhileMarked deletes objects in rounds, and checks the marker before each.
+func (f *bucketFolder) deleteWhileMarked(ctx context.Context, keys []string) error {
+	for round := range slices.Chunk(keys, deletesPerRound) {
+		if err := f.checkMarker(ctx); err != nil {
+			return err
+		}
+		if err := f.bucket.Delete(ctx, round...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// confirm checks that another try has finished the commit, whose marker is gone. If not, the error matches
+// fs.ErrNotExist.
+func (c *bucketCommit) confirm(ctx context.Context) error {
+	if c.deletedMark {
+		if err := c.restoreMark(ctx); err != nil {
+			return err
+		}
+	}
+	err := atOnce(ctx, c.proof(c.list), func(_ int, file *pb.OutputFile) error {
+		o, err := c.bucket.Stat(ctx, c.prefix+file.GetName())
+		if err == nil && o.Size != file.GetBytes() {
+			return fs.ErrNotExist
+		}
+		return err
+	})
+	if err == nil {
+		_, err = c.bucket.Stat(ctx, c.prefix+SuccessMark)
+	}
+	return err
+}
+
+// restoreMark writes the success mark again, because this try was late, and may have deleted the mark of a finished
+// commit. It leaves an empty folder alone, and one to which another job is writing.
+func (c *bucketCommit) restoreMark(ctx context.Context) error {
+	if jobs, err := c.otherJobs(ctx); err != nil || len(jobs) > 0 {
+		return err
+	}
+	for o, err := range c.bucket.List(ctx, c.prefix, "", false) {
+		if err != nil {
+			return err
+		}
+		if c.entryOf(o.Key) != c.hidden() {
+			return existingIsNil(c.bucket.Create(ctx, c.prefix+SuccessMark, strings.NewReader("")))
+		}
+	}
+	return nil
+}
+
+func existingIsNil(err error) error {
+	if errors.Is(err, fs.ErrExist) {
+		return nil
+	}
+	return err
+}
+
+// otherJobs lists the other jobs that have a staging folder here.
+func (f *bucketFolder) otherJobs(ctx context.Context) (jobs []string, err error) {
+	if f.refused != nil {
+		return nil, f.refused
+	}
+	for o, err := range f.bucket.List(ctx, f.prefix+stagingPrefix, "", true) {
+		if err != nil {
+			return nil, err
+		}
+		if name := f.entryOf(o.Key); o.Folder && name != f.hidden() {
+			jobs = append(jobs, strings.TrimPrefix(name, stagingPrefix))
+		}
+	}
+	return jobs, nil
+}
+
+// stopOtherJobs discards their staging folders. So of two jobs that overwrite at once, at most one succeeds.
+func (f *bucketFolder) stopOtherJobs(ctx context.Context) error {
+	jobs, err := f.otherJobs(ctx)
+	for _, job := range jobs {
+		if err := f.checkMarker(ctx); err != nil {
+			return err
+		}
+		other := *f
+		other.job = job
+		if err := other.Discard(ctx); err != nil {
+			return err
+		}
+	}
+	return err
+}

@@ -1,0 +1,167 @@
+package sink
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+)
+
+// Place and Discard each propose a verdict on a commit's copies, and the first one holds. So the previous files and
+// the new ones are never both deleted.
+const (
+	keepVerdict = "keep"
+	undoVerdict = "undo"
+)
+
+// maxUndoBytes limits the size of an undo list.
+const maxUndoBytes = 1 << 30
+
+// The names of the verdict and the undo list have the marker, because a late planner may create another marker.
+func (f *bucketFolder) verdictName() string  { return "verdict-" + f.marker }
+func (f *bucketFolder) undoListName() string { return undoName + "-" + f.marker }
+
+// prepareUndo stages the commit list that reverses the copies of another. It removes the added files, and brings
+// back the replaced ones from staged backups. Only the first list counts, because no copy can precede it.
+func (f *bucketFolder) prepareUndo(ctx context.Context, list *pb.CommitList) error {
+	key := f.staged(f.undoListName())
+	if _, err := f.bucket.Stat(ctx, key); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	undo, err := f.backUp(ctx, list)
+	if err != nil {
+		if _, missing := f.bucket.Stat(ctx, key); missing == nil { // this try has met the copies of another
+			return nil
+		}
+		return err
+	}
+	text, err := proto.Marshal(undo)
+	if err != nil {
+		return err
+	}
+	return existingIsNil(f.bucket.Create(ctx, key, bytes.NewReader(text)))
+}
+
+// backUp stages the objects that a commit replaces, and returns its undo list.
+func (f *bucketFolder) backUp(ctx context.Context, list *pb.CommitList) (*pb.CommitList, error) {
+	old, err := f.replaced(ctx, list.GetFiles())
+	if err != nil {
+		return nil, err
+	}
+	undo := &pb.CommitList{}
+	for i, file := range list.GetFiles() {
+		if old[i].Key == "" {
+			undo.Remove = append(undo.Remove, []byte(file.GetName()))
+		} else {
+			undo.Files = append(undo.Files, &pb.OutputFile{Aside: "before-" + rand.Text(), Name: file.GetName(), Bytes: old[i].Size})
+		}
+	}
+	err = atOnce(ctx, undo.Files, func(_ int, file *pb.OutputFile) error {
+		return f.bucket.Copy(ctx, bucket.Object{Key: f.prefix + file.GetName(), Size: file.GetBytes()}, f.staged(file.GetAside()))
+	})
+	if err != nil || !removesMark(list) {
+		return undo, err
+	}
+	if _, err = f.bucket.Stat(ctx, f.prefix+SuccessMark); err == nil {
+		undo.Files = append(undo.Files, &pb.OutputFile{Aside: emptyName, Name: SuccessMark})
+	}
+	return undo, missingIsNil(err)
+}
+
+// Discard implements Target. It needs no plan.
+func (f *bucketFolder) Discard(ctx context.Context) (err error) {
+	if f.refused != nil { // this worker has written nothing
+		return nil
+	}
+	marked := *f
+	if marked.marker, err = f.read(ctx, markerName, maxWordBytes); err == nil {
+		err = marked.undo(ctx)
+	}
+	if missingIsNil(err) == nil || isUnmarked(err) { // there is nothing to undo, or another worker has done it
+		err = f.removeStaging(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("remove the files of attempts: %w", err)
+	}
+	return nil
+}
+
+// undo carries out the undo list, unless the verdict keeps the copies.
+func (f *bucketFolder) undo(ctx context.Context) error {
+	text, err := f.read(ctx, f.undoListName(), maxUndoBytes)
+	if err != nil {
+		return err
+	}
+	if verdict, err := f.propose(ctx, f.verdictName(), undoVerdict); err != nil || verdict != undoVerdict {
+		return err
+	}
+	undo := &pb.CommitList{}
+	if err := proto.Unmarshal([]byte(text), undo); err != nil {
+		return f.forged(f.undoListName())
+	}
+	needed := map[string]bool{f.staged(markerName): true, f.staged(f.undoListName()): true, f.staged(f.verdictName()): true}
+	for _, file := range undo.GetFiles() {
+		if needed[f.staged(file.GetAside())] = true; hasDots(file.GetName()) || hasDots(file.GetAside()) {
+			return f.forged(file.GetName())
+		}
+	}
+	var added []string
+	for _, name := range undo.GetRemove() {
+		if added = append(added, f.prefix+string(name)); len(name) == 0 || hasDots(string(name)) {
+			return f.forged(string(name))
+		}
+	}
+	sources, err := f.stagedKeys(ctx)
+	if err == nil { // this stops the copies of a commit that still runs
+		err = f.bucket.Delete(ctx, slices.DeleteFunc(sources, func(key string) bool { return needed[key] })...)
+	}
+	if err == nil {
+		err = f.deleteWhileMarked(ctx, added)
+	}
+	if err != nil {
+		return err
+	}
+	return f.restore(ctx, undo.GetFiles())
+}
+
+// restore copies backups to their names. The last one may be the success mark, so it waits for the others.
+func (f *bucketFolder) restore(ctx context.Context, backups []*pb.OutputFile) error {
+	if err := f.checkMarker(ctx); err != nil || len(backups) == 0 {
+		return err
+	}
+	last := len(backups) - 1
+	if err := atOnce(ctx, backups[:last], func(_ int, file *pb.OutputFile) error { return f.copyOut(ctx, file) }); err != nil {
+		return err
+	}
+	return f.copyOut(ctx, backups[last])
+}
+
+// removeStaging deletes the marker, and then the rest of the staging folder.
+func (f *bucketFolder) removeStaging(ctx context.Context) error {
+	keys, err := f.stagedKeys(ctx)
+	if err != nil || len(keys) == 0 {
+		return err
+	}
+	if err := f.bucket.Delete(ctx, f.staged(markerName)); err != nil {
+		return err
+	}
+	return f.bucket.Delete(ctx, keys...)
+}
+
+func (f *bucketFolder) stagedKeys(ctx context.Context) (keys []string, err error) {
+	for o, err := range f.bucket.List(ctx, f.staged(""), "", false) {
+		if err != nil {
+			return nil, err
+		}
+		keys = append(keys, o.Key)
+	}
+	return keys, nil
+}

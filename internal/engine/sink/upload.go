@@ -1,0 +1,142 @@
+package sink
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"sync"
+
+	"golang.org/x/sync/semaphore"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+const (
+	// uploadBudget is how many bytes of ended files an attempt may hold while they are uploaded.
+	uploadBudget = 16 << 20
+	// streamAfter is the size in bytes from which a file is uploaded while it is written.
+	streamAfter = 1 << 20
+)
+
+// Upload writes one new object, which appears only if Close succeeds.
+type Upload struct {
+	pipe *io.PipeWriter
+	done chan struct{}
+	err  error // is set before done is closed
+}
+
+// StartUpload begins an object. The caller must call Close or Abort.
+func StartUpload(ctx context.Context, b bucket.Bucket, key string) *Upload {
+	from, to := io.Pipe()
+	u := &Upload{pipe: to, done: make(chan struct{})}
+	go func() {
+		defer close(u.done)
+		u.err = b.Create(ctx, key, from)
+		from.CloseWithError(u.err)
+	}()
+	return u
+}
+
+// Write adds to the object.
+func (u *Upload) Write(p []byte) (int, error) { return u.pipe.Write(p) }
+
+// Close completes the object. If its key is taken, the error matches fs.ErrExist.
+func (u *Upload) Close() error {
+	u.pipe.Close()
+	<-u.done
+	return u.err
+}
+
+// Abort gives the object up, unless it is complete.
+func (u *Upload) Abort() {
+	u.pipe.CloseWithError(context.Canceled)
+	<-u.done
+}
+
+// uploader is the stager of a bucket. An ended file is completed in the background, so that an attempt with many
+// partitions doesn't wait for each in turn.
+type uploader struct {
+	ctx    context.Context // ends with the first failure
+	stop   context.CancelCauseFunc
+	bucket bucket.Bucket
+	prefix string
+	budget *semaphore.Weighted
+	ending sync.WaitGroup
+
+	// The current file is in start until it is large enough for stream.
+	key    string
+	size   int64
+	start  []byte
+	stream *Upload
+}
+
+func newUploader(ctx context.Context, b bucket.Bucket, prefix string) *uploader {
+	u := &uploader{bucket: b, prefix: prefix, budget: semaphore.NewWeighted(uploadBudget)}
+	u.ctx, u.stop = context.WithCancelCause(ctx)
+	return u
+}
+
+func (u *uploader) create(name string) error {
+	u.key, u.size = u.prefix+name, 0
+	return context.Cause(u.ctx)
+}
+
+// Write implements stager.
+func (u *uploader) Write(p []byte) (int, error) {
+	if u.size += int64(len(p)); u.size < streamAfter {
+		u.start = append(u.start, p...)
+		return len(p), nil
+	}
+	if u.stream == nil {
+		u.stream = StartUpload(u.ctx, u.bucket, u.key)
+		if _, err := u.stream.Write(u.start); err != nil {
+			return 0, u.failed(err)
+		}
+	}
+	n, err := u.stream.Write(p)
+	return n, u.failed(err)
+}
+
+func (u *uploader) end() (int64, error) {
+	share := min(max(u.size, uploadBudget/bucket.Requests), uploadBudget)
+	if err := u.budget.Acquire(u.ctx, share); err != nil {
+		return 0, u.failed(err)
+	}
+	key, start, stream := u.key, u.start, u.stream
+	u.start, u.stream = nil, nil
+	u.ending.Go(func() {
+		defer u.budget.Release(share)
+		// Only this attempt has the key. If it is taken, a request was repeated after its answer was lost.
+		if stream != nil {
+			u.failed(existingIsNil(stream.Close()))
+		} else {
+			u.failed(existingIsNil(u.bucket.Create(u.ctx, key, bytes.NewReader(start))))
+		}
+	})
+	return u.size, nil
+}
+
+// failed stops all uploads if there is an error, and returns the first one.
+func (u *uploader) failed(err error) error {
+	if err == nil {
+		return nil
+	}
+	u.stop(source.ReportFailure(u.ctx, err))
+	return context.Cause(u.ctx)
+}
+
+func (u *uploader) wait() error {
+	defer u.stop(nil)
+	u.ending.Wait()
+	return context.Cause(u.ctx)
+}
+
+func (u *uploader) abandon([]*pb.OutputFile) {
+	u.stop(nil)
+	if u.stream != nil {
+		u.stream.Abort()
+	}
+	u.ending.Wait()
+}

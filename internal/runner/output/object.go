@@ -1,0 +1,84 @@
+package output
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"io/fs"
+	"path"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/location"
+)
+
+// cleanupTime limits the wait for the removal of a temporary object.
+const cleanupTime = 10 * time.Second
+
+// object is a draft in a bucket. It is uploaded while the job runs. Only a copy can replace an object, so
+// --overwrite uploads to a temporary key.
+type object struct {
+	ctx      context.Context
+	url      string
+	bucket   bucket.Bucket
+	key      string
+	uploaded bucket.Object
+	upload   *sink.Upload
+}
+
+func createObject(ctx context.Context, url string, overwrite bool) (*object, error) {
+	if location.Of(url).IsWeb() {
+		return nil, api.Errorf(api.Invalid, "%s is on a web server, which can only be read: write to a path, s3://, gs:// or az://", location.Redacted(url))
+	}
+	var anywhere *roots.Roots
+	b, key, err := anywhere.WritableBucket(url)
+	if err != nil {
+		return nil, api.Errorf(api.Invalid, "%v", err)
+	}
+	if _, err := b.Stat(ctx, key); err == nil && !overwrite {
+		return nil, errExists(url)
+	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, err
+	}
+	o := &object{ctx: ctx, url: url, bucket: b, key: key, uploaded: bucket.Object{Key: key}}
+	if overwrite {
+		folder, _ := path.Split(key)
+		o.uploaded.Key = folder + tempPrefix + rand.Text()
+	}
+	o.upload = sink.StartUpload(ctx, b, o.uploaded.Key)
+	return o, nil
+}
+
+// Write implements draft.
+func (o *object) Write(p []byte) (int, error) {
+	o.uploaded.Size += int64(len(p))
+	return o.upload.Write(p)
+}
+
+func (o *object) truncate() error {
+	o.upload.Abort()
+	o.upload, o.uploaded.Size = sink.StartUpload(o.ctx, o.bucket, o.uploaded.Key), 0
+	return nil
+}
+
+func (o *object) commit() (int64, error) {
+	err := o.upload.Close()
+	if o.uploaded.Key == o.key {
+		if errors.Is(err, fs.ErrExist) {
+			err = errExists(o.url)
+		}
+		return o.uploaded.Size, err
+	}
+	if err == nil {
+		err = o.bucket.Copy(o.ctx, o.uploaded, o.key)
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(o.ctx), cleanupTime)
+	defer cancel()
+	_ = o.bucket.Delete(ctx, o.uploaded.Key) // readers skip a hidden object
+	return o.uploaded.Size, err
+}
+
+func (o *object) close() { o.upload.Abort() }

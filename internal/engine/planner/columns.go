@@ -85,10 +85,7 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
 	var paths []string
 	for _, shape := range p.sniffed.Shapes {
-		path, err := p.source.Path(shape.Path)
-		if err == nil && len(p.source.Uploads.Inputs()) == 0 {
-			path, err = p.pins.add(p.source.Roots, path)
-		}
+		path, err := p.pathOf(shape)
 		if err != nil {
 			return nil, err
 		}
@@ -106,6 +103,18 @@ func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
 		}
 	}
 	return columns, err
+}
+
+// pathOf returns the local file in which DuckDB finds a shape.
+func (p *planner) pathOf(shape *source.Shape) (string, error) {
+	if shape.Empty != nil {
+		return p.pins.addStandIn(shape.Path, shape.Empty)
+	}
+	path, err := p.source.Path(shape.Path)
+	if err != nil || len(p.source.Uploads.Inputs()) > 0 {
+		return path, err
+	}
+	return p.pins.add(p.source.Roots, path)
 }
 
 // recorded returns a type that Millrace has recorded in the files; "" unless all have the same.

@@ -79,6 +79,9 @@ func (b *builder) enlargeBatches() {
 		isCheap := !slices.ContainsFunc(stage.GetSteps(), func(s *pb.Step) bool { return usersCodeOf(s) != nil })
 		if isCheap && stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && slices.ContainsFunc(fragments, source.IsObject) {
 			stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastObjectBytes)
+			if stage.GetInputFormat() == pb.Format_FORMAT_PARQUET {
+				stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastParquetBytes)
+			}
 		}
 	}
 }

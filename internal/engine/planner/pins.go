@@ -17,9 +17,10 @@ import (
 // path, and a job could replace its file with a link or a pipe after the check. So DuckDB
 // gets a link, in a private folder, to a descriptor that the data roots opened.
 type pins struct {
-	temp   string // the parent of folder
-	folder string // empty until the first file
-	files  []*os.File
+	temp     string // the parent of folder
+	folder   string // empty until the first file
+	files    []*os.File
+	standIns []string // pairs of a path and the URL that it stands for
 }
 
 // add returns the path by which DuckDB reads a file. It ends with the file's own path,
@@ -39,10 +40,8 @@ func (p *pins) add(r *roots.Roots, path string) (string, error) {
 	if info, err := file.Stat(); err != nil || info.IsDir() {
 		return "", processor.Fatal("%s is not a regular file", path)
 	}
-	if p.folder == "" {
-		if p.folder, err = os.MkdirTemp(p.temp, "plan-"); err != nil {
-			return "", err
-		}
+	if err := p.makeFolder(); err != nil {
+		return "", err
 	}
 	link := filepath.Join(p.folder, path)
 	if err := os.MkdirAll(filepath.Dir(link), 0o700); err != nil {
@@ -54,9 +53,30 @@ func (p *pins) add(r *roots.Roots, path string) (string, error) {
 	return link, nil
 }
 
+// addStandIn returns the path of a new file, which DuckDB reads in place of an object.
+func (p *pins) addStandIn(url string, content []byte) (string, error) {
+	if err := p.makeFolder(); err != nil {
+		return "", err
+	}
+	file, err := os.CreateTemp(p.folder, "*.parquet")
+	if err != nil {
+		return "", err
+	}
+	p.standIns = append(p.standIns, file.Name(), url)
+	_, err = file.Write(content)
+	return file.Name(), errors.Join(err, file.Close())
+}
+
+func (p *pins) makeFolder() (err error) {
+	if p.folder == "" {
+		p.folder, err = os.MkdirTemp(p.temp, "plan-")
+	}
+	return err
+}
+
 // restorePaths makes a failure name the user's files in place of the links.
 func (p *pins) restorePaths(err error) error {
-	return reword(err, func(message string) string { return strings.ReplaceAll(message, p.folder, "") })
+	return reword(err, strings.NewReplacer(append(p.standIns, p.folder, "")...).Replace)
 }
 
 func (p *pins) close() {

@@ -54,6 +54,7 @@ func (b *builder) placeScans(ctx context.Context) error {
 			return err
 		}
 	}
+	b.addSelections(ctx)
 	replans := slices.ContainsFunc(b.stages, (*pb.StagePlan).GetReplans)
 	scans := []*pb.Scan{{Count: uint32(len(b.plan.GetFragments()))}}
 	for _, t := range b.tables {

@@ -126,6 +126,17 @@ type Part struct {
 	Floats func() []string
 	// Recorded returns the Arrow fields that a Parquet file's writer has recorded. It may be nil.
 	Recorded func() []arrow.Field
+	// Object opens a Parquet file in a bucket or on a web server; nil for other parts. Package excerpt turns
+	// such a part into parts that have Path, Floats and Recorded.
+	Object func() (Object, error)
+}
+
+// Object is one version of a file in a bucket or on a web server.
+type Object struct {
+	URL, Version string
+	Size         int64 // in bytes
+	// Copy writes exactly length bytes of this version, or fails. It is safe for concurrent use.
+	Copy func(ctx context.Context, offset, length int64, to io.Writer) error
 }
 
 // Read is a batch's share of the outputs of earlier stages.

@@ -84,7 +84,11 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	switch {
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
-		p.Floats, p.Recorded = fromFooter(r, f, format.ParquetFloats), fromFooter(r, f, format.ParquetFields)
+		if r.options.isRemote(f) {
+			p.Object = func() (processor.Object, error) { return r.options.object(f) }
+		} else {
+			p.Floats, p.Recorded = fromFooter(r, f, format.ParquetFloats), fromFooter(r, f, format.ParquetFields)
+		}
 	case r.input.Format == pb.Format_FORMAT_FILES:
 		p.ToRow = 1
 	case r.input.Format == pb.Format_FORMAT_ARROW: // has records only

@@ -107,12 +107,12 @@ func protect(yielding *bool, f func() error) (err error) {
 	return f()
 }
 
-func section(f File, size int64) *io.SectionReader { return io.NewSectionReader(f, 0, size) }
+func section(f io.ReaderAt, size int64) *io.SectionReader { return io.NewSectionReader(f, 0, size) }
 
 // openParquet opens a Parquet file. Like DuckDB, the reader ignores the file's metadata, which is returned
 // beside it.
-func openParquet(in File, f *pb.Fragment) (*file.Reader, metadata.KeyValueMetadata, error) {
-	pf, err := file.NewParquetReader(section(in, f.GetSizeBytes()))
+func openParquet(in *io.SectionReader) (*file.Reader, metadata.KeyValueMetadata, error) {
+	pf, err := file.NewParquetReader(in)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -122,7 +122,7 @@ func openParquet(in File, f *pb.Fragment) (*file.Reader, metadata.KeyValueMetada
 }
 
 func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
-	pf, _, err := openParquet(in, s.GetSource())
+	pf, _, err := openParquet(section(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/sha256"
 	"fmt"
@@ -8,12 +9,13 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/parquet"
-	"github.com/apache/arrow-go/v18/parquet/file"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 	"github.com/apache/arrow-go/v18/parquet/schema"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/sqlname"
 )
@@ -22,6 +24,8 @@ import (
 type Shape struct {
 	// Path is the first of these files.
 	Path string
+	// Empty is a Parquet file of this shape without rows. It is nil unless Path is a URL.
+	Empty []byte
 	// Columns have DuckDB's types.
 	Columns []*pb.Column
 	// Plain means that DuckDB is known to give the Parquet columns the same names and types.
@@ -55,7 +59,12 @@ func (s *sniffer) readShapes() error {
 		}
 		defer in.Close()
 		read := s.arrowShape
-		if s.Format == pb.Format_FORMAT_PARQUET {
+		switch footer, err := s.footerOf(f); {
+		case err != nil:
+			return err
+		case footer != nil:
+			read = func(File, int) (*Shape, error) { return s.remoteShape(f, footer) }
+		case s.Format == pb.Format_FORMAT_PARQUET:
 			read = s.parquetShape
 		}
 		if err := protect(new(false), func() (err error) { shapes[i], err = read(in, i); return err }); err != nil {
@@ -161,24 +170,43 @@ func (s *sniffer) shared(stored string, shape *Shape) *Shape {
 
 func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 	f := s.fragments[i]
-	pf, metadata, err := openParquet(in, f)
+	pf, metadata, err := openParquet(section(in, f.GetSizeBytes()))
 	if err != nil {
 		return nil, err
 	}
-	setRows(f, pf.NumRows())
-	f.Cuts = rowGroupStarts(pf, maxRowGroupCuts/len(s.fragments))
-	schema := pf.MetaData().Schema
+	var groups []int64
+	for _, group := range pf.MetaData().RowGroups {
+		groups = append(groups, group.NumRows)
+	}
+	s.setRowGroups(f, pf.NumRows(), groups)
+	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, nil), nil
+}
+
+// remoteShape is parquetShape for an object.
+func (s *sniffer) remoteShape(f *pb.Fragment, footer *excerpt.Footer) (*Shape, error) {
+	empty := footer.Empty()
+	pf, metadata, err := openParquet(section(bytes.NewReader(empty), int64(len(empty))))
+	if err != nil {
+		return nil, err
+	}
+	rows, groups := footer.Rows()
+	s.setRowGroups(f, rows, groups)
+	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, empty), nil
+}
+
+// shapeOfParquet returns the shape of a file. Empty is as in Shape.
+func (s *sniffer) shapeOfParquet(f *pb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty []byte) *Shape {
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0 // it hides the row numbers that DuckDB cuts by
-	stored, encoded := schema.String(), *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
+	stored, encoded := fmt.Sprint(schema, empty == nil), *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
 	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded)) // pandas records another schema in each file
 	if known, ok := s.shapes.Load(footer); ok {
-		return known.(*Shape), nil
+		return known.(*Shape)
 	}
 	shape := s.shapeOf(arrowSchemaOf(schema), format.RecordedSchema(metadata), metadata.Keys())
-	shape.Plain = isPlain(schema)
+	shape.Plain, shape.Empty = isPlain(schema), empty
 	shape = s.shared(stored, shape)
 	s.shapes.Store(footer, shape)
-	return shape, nil
+	return shape
 }
 
 // arrowSchemaOf converts a Parquet schema for the comparison of files. It never refuses a file, because DuckDB
@@ -230,17 +258,18 @@ var plainTypes = []parquet.Type{parquet.Types.Boolean, parquet.Types.Int32, parq
 // maxRowGroupCuts limits the cuts of all Parquet files of a table, which are part of the plan.
 const maxRowGroupCuts = 8192
 
-// rowGroupStarts returns the first rows of a file's later row groups: all, or most of them at even distances.
-// A cut inside a row group makes two batches decompress it.
-func rowGroupStarts(pf *file.Reader, most int) (starts []int64) {
-	step, at, last := pf.NumRowGroups()/(most+1)+1, int64(0), int64(0)
-	for i, group := range pf.MetaData().RowGroups {
-		if i%step == 0 && last < at && at < pf.NumRows() {
-			starts, last = append(starts, at), at
+// setRowGroups gives a file its rows, and cuts at its later row groups: at all, or at most of them at even
+// distances. A cut inside a row group makes two batches decompress it. Groups has the rows of each.
+func (s *sniffer) setRowGroups(f *pb.Fragment, rows int64, groups []int64) {
+	setRows(f, rows)
+	f.Cuts = nil
+	step, at, last := len(groups)/(maxRowGroupCuts/len(s.fragments)+1)+1, int64(0), int64(0)
+	for i, size := range groups {
+		if i%step == 0 && last < at && at < rows {
+			f.Cuts, last = append(f.Cuts, at), at
 		}
-		at += group.NumRows
+		at += size
 	}
-	return starts
 }
 
 func setRows(f *pb.Fragment, n int64) { f.Unit, f.Extent, f.Records = pb.Unit_UNIT_ROWS, max(n, 1), n }

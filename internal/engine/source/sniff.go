@@ -115,6 +115,10 @@ func (s *sniffer) peek(i int) error {
 		t.look([]byte(strings.Join(s.source.GetRecords(), "\n")))
 		return nil
 	}
+	if s.isParquetObject(f) {
+		t.format, f.Compression = pb.Format_FORMAT_PARQUET, pb.Compression_COMPRESSION_NONE
+		return nil
+	}
 	buffer := heads.Get().(*[headSize]byte)
 	defer heads.Put(buffer)
 	head, err := s.start(f, buffer[:], peekSize, true)

@@ -106,6 +106,18 @@ func StandIn(table int, values []string) string {
 // Read reads the result of json_serialize_plan for a query whose tables are stand-ins, with numbers below
 // tables. For a plan that it understands only in part, it returns the plan and an error.
 func Read(document string, tables int) (*Plan, error) {
+	root, err := decode(document)
+	if err != nil {
+		return nil, err
+	}
+	p := &Plan{document: root, tables: make([][]columnID, tables), with: map[int]*withQuery{}}
+	p.root = p.operator(root)
+	p.use(p.root.out...)
+	return p, p.err
+}
+
+// decode returns the top operator in a result of json_serialize_plan.
+func decode(document string) (object, error) {
 	var top object
 	decoder := json.NewDecoder(strings.NewReader(QuoteInfinity(document)))
 	decoder.UseNumber()
@@ -116,10 +128,7 @@ func Read(document string, tables int) (*Plan, error) {
 	if len(plans) != 1 {
 		return nil, fmt.Errorf("DuckDB shows no plan for it: %s", text(top, "error_message"))
 	}
-	p := &Plan{document: plans[0], tables: make([][]columnID, tables), with: map[int]*withQuery{}}
-	p.root = p.operator(plans[0])
-	p.use(p.root.out...)
-	return p, p.err
+	return plans[0], nil
 }
 
 // QuoteInfinity makes valid JSON of DuckDB's, which may have a number like 1e400.

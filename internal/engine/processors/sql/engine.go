@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/uploads"
 )
@@ -18,7 +19,8 @@ import (
 // Engine holds the DuckDB instances of a worker. They pass from planning to batches and from stage to
 // stage, since starting one takes longer than a small query. It is safe for use by several goroutines.
 type Engine struct {
-	opts Options
+	opts     Options
+	excerpts excerpt.Disk
 
 	lock   sync.Mutex
 	spares []spare
@@ -36,7 +38,9 @@ type spare func() (*duckdb.DB, error)
 const maxSpares = 2
 
 // NewEngine makes an engine without an instance.
-func NewEngine(o Options) *Engine { return &Engine{opts: o} }
+func NewEngine(o Options) *Engine {
+	return &Engine{opts: o, excerpts: excerpt.Disk{Parent: o.TempDir, MaxBytes: o.MaxTempBytes}}
+}
 
 // Warm starts an instance in the background, unless the engine has one.
 func (e *Engine) Warm() {
@@ -68,7 +72,7 @@ func (e *Engine) Step(step *pb.SqlStep, uploaded func(context.Context) *uploads.
 		e.rest.Stop()
 	}
 	text := exported(strings.TrimRight(step.GetQuery(), "; \t\r\n"), step.GetResult())
-	return &query{step: step, sql: text, uploads: uploaded, engine: e}
+	return &query{step: step, sql: text, uploads: uploaded, engine: e, excerpts: e.excerpts.Folder()}
 }
 
 // Close frees what the engine keeps. No planner and no step may be open. It waits only for the instances

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -14,7 +15,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"golang.org/x/sys/unix"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
@@ -36,14 +36,13 @@ const racyAge = 10 * time.Second
 // changeTimes has the ctime of files, by path. Unlike the modification time, `cp -p` can't preserve it.
 type changeTimes map[string]int64
 
-// add adds the files of an input, if they are Parquet.
+// add adds the files of a Parquet input.
 func (c changeTimes) add(in processor.Input) {
-	if in.Format != pb.Format_FORMAT_PARQUET {
-		return
-	}
 	for _, part := range in.Parts {
 		var stat unix.Stat_t
-		if path, err := realPath(part); err == nil && unix.Stat(path, &stat) == nil { // otherwise the query fails
+		if part.Object != nil { // its excerpts are always new
+			c[part.Name] = math.MaxInt64
+		} else if path, err := realPath(part); err == nil && unix.Stat(path, &stat) == nil { // otherwise the query fails
 			c[path] = stat.Ctim.Nano()
 		}
 	}

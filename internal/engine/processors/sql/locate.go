@@ -25,7 +25,8 @@ func (r *run) locate(ctx context.Context, err error) error {
 	}
 	quiet := *r.a
 	quiet.Read = func(int64, int64) {}
-	s := &search{run: &run{q: r.q, a: &quiet, in: r.in, out: discard{}, columns: r.columns}, request: r.request}
+	s := &search{run: &run{q: r.q, a: &quiet, in: r.in, out: discard{}, columns: r.columns, excerpts: r.excerpts}, request: r.request}
+	defer r.excerpts.Close()
 	if s.with(ctx, kind{}, func(i *instance) error { return s.scan(ctx, i) }) != nil || s.found == nil {
 		return err
 	}

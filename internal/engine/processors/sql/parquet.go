@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
@@ -21,23 +22,30 @@ import (
 // parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
 // before and after that the files are unchanged.
 func (r *run) parquet(ctx context.Context) error {
-	r.findShaped()
-	if slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole }) && format.Find(r.in.Columns, rowNumber) != nil {
-		return r.records(ctx) // the files' column hides DuckDB's
-	}
-	if hasWideDecimals(r.in, r.columns) {
+	isSplit := slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole })
+	hidesRowNumber := format.Find(r.in.Columns, rowNumber) != nil
+	if isSplit && hidesRowNumber || hasWideDecimals(r.in, r.columns) {
+		r.findShaped(r.in.Parts)
 		return r.records(ctx)
 	}
-	query, err := parquetQuery(r.in, r.columns, r.batchRows())
+	local, err := r.fetch(ctx, r.in, excerpt.Request{Selection: r.selection("batch")})
 	if err != nil {
 		return err
 	}
-	err = r.with(ctx, kind{folders: r.q.engine.folders(r.in.Folder)}, func(i *instance) error {
+	r.findShaped(local.Parts)
+	query, err := parquetQuery(local, r.columns, r.batchRows())
+	if err != nil {
+		return err
+	}
+	err = r.with(ctx, kind{}, func(i *instance) error {
 		if err := i.define(ctx, query); err != nil {
 			return err
 		}
 		return r.query(ctx, i)
 	})
+	if excerpt.LacksColumn(err) { // the batch runs again, and counts its rows then
+		return err
+	}
 	for _, part := range r.in.Parts {
 		if changed := part.Check(); changed != nil {
 			return changed
@@ -48,13 +56,14 @@ func (r *run) parquet(ctx context.Context) error {
 }
 
 // findShaped sets r.shaped if all Parquet files of the batch record the same shapes.
-func (r *run) findShaped() {
+func (r *run) findShaped(parts []processor.Part) {
 	isList := func(c *pb.Column) bool { return reader.ParseNested(c.GetType()).Kind == "LIST" }
-	if r.in.Parts[0].Recorded == nil || !slices.ContainsFunc(r.columns, isList) {
+	unknown := len(parts) == 0 || slices.ContainsFunc(parts, func(p processor.Part) bool { return p.Recorded == nil })
+	if unknown || !slices.ContainsFunc(r.columns, isList) {
 		return
 	}
-	r.shaped = r.shapedOf(r.in.Parts[0].Recorded())
-	for _, part := range r.in.Parts[1:] {
+	r.shaped = r.shapedOf(parts[0].Recorded())
+	for _, part := range parts[1:] {
 		if len(r.shaped) > 0 && !slices.EqualFunc(r.shaped, r.shapedOf(part.Recorded()), arrow.Field.Equal) {
 			r.shaped = nil
 		}
@@ -82,7 +91,7 @@ func parquetQuery(in processor.Input, columns []*pb.Column, rows int64) (string,
 			selects, paths = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths, rows)), nil
 		}
 	}
-	return strings.Join(selects, " UNION ALL "), nil
+	return unionOf(selects, columns), nil
 }
 
 // realPath returns the path by which DuckDB reads a file.

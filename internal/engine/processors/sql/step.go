@@ -6,6 +6,7 @@ package sql
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -14,6 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
@@ -24,7 +26,7 @@ import (
 type Options struct {
 	// TempDir is where instances spill, which outlive attempts. They can't if it is empty.
 	TempDir string
-	// MaxTempBytes limits what each instance spills; no limit if 0.
+	// MaxTempBytes limits what each instance spills, and the excerpts of remote Parquet files; no limit if 0.
 	MaxTempBytes int64
 	// Idle is how many idle instances are kept at least, so that queries that run in turns each
 	// keep their own.
@@ -40,11 +42,14 @@ type query struct {
 	uploads func(context.Context) *uploads.Files // the job's; may be nil
 	engine  *Engine
 	closed  atomic.Bool
+
+	excerpts   *excerpt.Folder
+	fetchesAll atomic.Bool // the step's selections have proved too narrow
 }
 
 // Run runs the query over one batch.
 func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	r := &run{q: q, a: a, in: in, out: out, columns: q.step.GetColumns()}
+	r := &run{q: q, a: a, in: in, out: out, columns: q.step.GetColumns(), excerpts: q.excerpts.Batch()}
 	if in.Format == pb.Format_FORMAT_LINES {
 		in.Columns = format.LineColumns()
 	}
@@ -54,13 +59,13 @@ func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Inpu
 	if q.step.GetQuery() == Table && (in.Format == pb.Format_FORMAT_PARQUET || in.Format == pb.Format_FORMAT_ARROW) {
 		r.places.addRows(in.Parts)
 	}
-	return r.locate(ctx, r.failure(ctx, r.batch(ctx)))
+	return r.locate(ctx, r.failure(ctx, r.withExcerpts(ctx)))
 }
 
 // Close frees the instances and the tables that the step kept.
 func (q *query) Close() error {
 	q.closed.Store(true)
-	return q.engine.closeStep()
+	return errors.Join(q.engine.closeStep(), q.excerpts.Close())
 }
 
 // run is one attempt at a batch.
@@ -73,6 +78,9 @@ type run struct {
 	request *format.Request // how the text was read; nil for other input
 	shaped  []arrow.Field   // see shapedOf
 	places  placeQueue      // of the records that the query Table has not yet written
+	wrote   bool            // the output has rows
+
+	excerpts *excerpt.Batch
 }
 
 // batch runs the query in the way that suits the input's format.
@@ -118,13 +126,10 @@ func (r *run) overTable(ctx context.Context, i *instance, definition string) err
 // with calls use with an instance of a kind that has the query's tables.
 func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) error {
 	k.files = changeTimes{}
-	k.files.add(r.in)
 	tables, err := r.openTables(ctx)
+	err = cmp.Or(err, r.allow(&k, r.in))
 	for _, t := range tables {
-		if t.in.Format == pb.Format_FORMAT_PARQUET {
-			k.folders = append(k.folders, r.q.engine.folders(t.in.Folder)...)
-			k.files.add(t.in)
-		}
+		err = cmp.Or(err, r.allow(&k, t.in))
 	}
 	if err == nil {
 		err = r.q.engine.use(ctx, k, r.a, func(i *instance) error {
@@ -200,6 +205,7 @@ func (r *run) write(batch arrow.RecordBatch) (err error) {
 	if r.q.step.GetQuery() == Table { // which keeps the order of the records
 		batch = placedBatch{batch, r.places.take(batch.NumRows())}
 	}
+	r.wrote = r.wrote || batch.NumRows() > 0
 	if err := r.out.WriteRecords(batch); err != nil {
 		return writeError{err}
 	}

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
@@ -198,7 +199,15 @@ func (r *run) create(ctx context.Context, i *instance, t *table, object string) 
 func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, error) {
 	columns := t.GetColumns()
 	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 && !hasWideDecimals(t.in, columns) {
-		return parquetQuery(t.in, columns, 0)
+		var request excerpt.Request // other steps may use a loaded table, so it is complete
+		if !t.loads {
+			request = excerpt.Request{Selection: r.selection(t.GetName()), Again: !r.a.OnlyBatch}
+		}
+		local, err := r.fetch(ctx, t.in, request)
+		if err != nil {
+			return "", err
+		}
+		return parquetQuery(local, columns, 0)
 	}
 	open, err := r.tableStreams(ctx, t)
 	if err != nil {

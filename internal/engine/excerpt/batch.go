@@ -1,0 +1,189 @@
+package excerpt
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/parquet"
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Batch holds the excerpts that one attempt reads.
+type Batch struct {
+	folder *Folder
+	lock   sync.Mutex
+	uses   []use
+}
+
+type use struct {
+	*excerpt
+	unfinished bool // see release
+}
+
+// Request says what is fetched of some parts.
+type Request struct {
+	// Selection is nil for all columns and rows. Requests share excerpts if they have the same pointer.
+	Selection *pb.Selection
+	// Again means that later batches read the same parts.
+	Again bool
+}
+
+// Batch returns a new batch, which the caller closes.
+func (f *Folder) Batch() *Batch { return &Batch{folder: f} }
+
+// Close releases the batch's excerpts. The batch can then fetch others.
+func (b *Batch) Close() {
+	for _, u := range b.uses {
+		b.folder.disk.release(u.excerpt, u.unfinished)
+	}
+	b.uses = nil
+}
+
+// WithURLs makes a message name the objects in place of their excerpts.
+func (b *Batch) WithURLs(message string) string {
+	for _, u := range b.uses {
+		message = strings.ReplaceAll(message, u.path, u.object.url)
+	}
+	return message
+}
+
+// Fetch replaces the remote parts of Parquet files with parts of complete excerpts, in the same order. These
+// are read by their Path. They may lack rows that fail the selection's condition.
+func (b *Batch) Fetch(ctx context.Context, parts []processor.Part, r Request) ([]processor.Part, error) {
+	if _, err := b.folder.Path(); err != nil {
+		return nil, err
+	}
+	ctx, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
+	start := func(in *errgroup.Group, do func() error) {
+		in.Go(func() error {
+			if ctx.Err() != nil {
+				return nil
+			}
+			if err := do(); err != nil {
+				stop(err)
+			}
+			return nil
+		})
+	}
+	var files, blocks errgroup.Group
+	files.SetLimit(bucket.Requests)
+	blocks.SetLimit(bucket.Requests)
+	local := make([][][]processor.Part, len(parts)) // by part and block
+	for i, part := range parts {
+		if part.Object == nil {
+			local[i] = [][]processor.Part{{part}}
+			continue
+		}
+		start(&files, func() error {
+			p, err := openPart(ctx, part)
+			if err != nil {
+				return err
+			}
+			own := p.footer.blocks(p.rows)
+			local[i] = make([][]processor.Part, len(own))
+			for k, block := range own {
+				start(&blocks, func() (err error) { local[i][k], err = b.fetchBlock(ctx, p, block, r); return err })
+			}
+			return nil
+		})
+	}
+	err := cmp.Or(files.Wait(), blocks.Wait(), context.Cause(ctx))
+	return slices.Concat(slices.Concat(local...)...), err
+}
+
+// remotePart is some rows of an object.
+type remotePart struct {
+	processor.Part
+	rows   span
+	object processor.Object
+	footer *Footer
+}
+
+func openPart(ctx context.Context, part processor.Part) (p remotePart, err error) {
+	if p.Part, p.rows = part, (span{part.FromRow, part.ToRow}); part.Whole { // a stream's table doesn't know its rows
+		p.rows = span{0, math.MaxInt64}
+	}
+	if p.object, err = part.Object(); err == nil {
+		p.footer, err = ReadFooter(ctx, p.object)
+	}
+	return p, err
+}
+
+// fetchBlock returns a part's rows in one block; no part if none of them can match.
+func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r Request) ([]processor.Part, error) {
+	first, last := block[0], block[len(block)-1]
+	e := b.folder.disk.use(key{b.folder, p.footer.of, first.firstRow, r.Selection}, r.Again)
+	b.lock.Lock()
+	b.uses = append(b.uses, use{e, !p.rows.holds(span{first.firstRow, last.firstRow + last.rows})})
+	b.lock.Unlock()
+	if err := e.fill(ctx, p, block); err != nil {
+		return nil, err
+	}
+	from, to := e.rowsBefore(p.rows.from), e.rowsBefore(p.rows.to)
+	if from >= to {
+		return nil, nil
+	}
+	return []processor.Part{{
+		Name: p.Name, Given: p.Given, Folders: p.Folders, FromRow: from, ToRow: to, Whole: to-from == e.rowsBefore(math.MaxInt64),
+		Path: func() (string, error) { return e.path, nil }, Check: func() error { return nil },
+		Floats: fromFooter(e.path, format.ParquetFloats), Recorded: fromFooter(e.path, format.ParquetFields),
+	}}, nil
+}
+
+// fill writes the excerpt's file, unless another batch has.
+func (e *excerpt) fill(ctx context.Context, p remotePart, block []group) error {
+	select {
+	case e.turn <- struct{}{}:
+		defer func() { <-e.turn }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	if e.complete {
+		return nil
+	}
+	l, err := p.footer.layOut(block, e.selection)
+	if err != nil {
+		return p.footer.invalid(err)
+	}
+	if len(l.rows) > 0 {
+		if err := e.folder.disk.reserve(e, l.size()); err != nil {
+			return err
+		}
+		if err := p.footer.write(ctx, p.object, l, e.path); err != nil {
+			return cmp.Or(err, os.Remove(e.path))
+		}
+	}
+	e.complete, e.rows = true, l.rows
+	return nil
+}
+
+// rowsBefore converts a row's number in the object to one in the excerpt.
+func (e *excerpt) rowsBefore(row int64) (n int64) {
+	for _, s := range e.rows {
+		n += min(max(row, s.from), s.to) - s.from
+	}
+	return n
+}
+
+// fromFooter returns a function that reads a list from a Parquet file; an empty one if it can't be opened.
+func fromFooter[T any](path string, read func(parquet.ReaderAtSeeker) []T) func() []T {
+	return func() []T {
+		file, err := os.Open(path)
+		if err != nil {
+			return nil
+		}
+		defer file.Close()
+		return read(file)
+	}
+}

@@ -1,0 +1,183 @@
+// Package excerpt fetches what a query needs of Parquet files in buckets and on web servers, into small local
+// Parquet files that DuckDB reads by path. It decides which row groups can't match, which bytes are requested,
+// and how long they are kept. The planner decides which columns and conditions count.
+//
+// An excerpt has some row groups of one file, the chunks of the selected columns, and a footer of its own. It
+// has no holes that could pass for data: its footer places all other chunks far beyond its end.
+package excerpt
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"os"
+	"slices"
+	"sort"
+	"strconv"
+	"strings"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// The sizes are in bytes.
+const (
+	// blockBytes is the size from which neighbouring row groups are one excerpt, counting all columns.
+	blockBytes = 4 << 20
+	// nearBytes is the largest gap between the chunks of one request.
+	nearBytes = 32 << 10
+	// requestBytes is the largest request.
+	requestBytes = 8 << 20
+)
+
+// absent is the offset of the chunks that an excerpt lacks.
+const absent = 1 << 60
+
+// LacksColumn reports whether DuckDB has failed because it needs a column that was not selected.
+func LacksColumn(err error) bool {
+	return err != nil && strings.Contains(err.Error(), "location "+strconv.FormatInt(absent, 10))
+}
+
+// span is the bytes or the rows [from, to) of a file.
+type span struct{ from, to int64 }
+
+func (s span) size() int64 { return s.to - s.from }
+
+func (s span) holds(inner span) bool {
+	return s.from <= inner.from && inner.from <= inner.to && inner.to <= s.to
+}
+
+// blocks divides the row groups among excerpts, and returns those that have any of some rows. The division is
+// the same for all batches, so that they can share excerpts.
+func (f *Footer) blocks(rows span) (blocks [][]group) {
+	first, bytes := 0, int64(0)
+	for i, g := range f.groups {
+		if bytes += g.bytes; bytes < blockBytes && i+1 < len(f.groups) {
+			continue
+		}
+		if f.groups[first].firstRow < rows.to && rows.from < g.firstRow+g.rows {
+			blocks = append(blocks, f.groups[first:i+1])
+		}
+		first, bytes = i+1, 0
+	}
+	return blocks
+}
+
+// layout is the content of an excerpt.
+type layout struct {
+	rows   []span  // of the row groups that may match
+	ranges []span  // of the object, ascending
+	places []int64 // of each range in the excerpt, and then of the footer
+	footer []byte
+}
+
+func (l *layout) size() int64 { return l.places[len(l.ranges)] + int64(len(l.footer)) }
+
+// layOut plans the excerpt of a block. A nil selection has all columns and rows.
+func (f *Footer) layOut(block []group, selection *pb.Selection) (*layout, error) {
+	l, wanted := &layout{}, f.selectedLeaves(selection)
+	var kept []*decodedGroup
+	var chunks []span
+	for _, stored := range block {
+		g, err := decodeGroup(stored.encoded)
+		if err != nil {
+			return nil, err
+		}
+		if !f.mayMatch(g, selection.GetRows()) {
+			continue
+		}
+		kept, l.rows = append(kept, g), append(l.rows, span{stored.firstRow, stored.firstRow + stored.rows})
+		for _, i := range wanted {
+			// Old writers understate a chunk's size, so it lasts until the file's next part.
+			next, _ := slices.BinarySearch(f.starts, g.chunks[i].to)
+			chunks = append(chunks, span{g.chunks[i].from, f.starts[next]})
+		}
+	}
+	l.ranges, l.places = joined(chunks), []int64{int64(len(magic))}
+	for i, r := range l.ranges {
+		l.places = append(l.places, l.places[i]+r.size())
+	}
+	encoded, rows := make([][]byte, len(kept)), int64(0)
+	for k, g := range kept {
+		starts := slices.Repeat([]int64{absent}, len(g.chunks))
+		for _, i := range wanted {
+			starts[i] = l.place(g.chunks[i].from)
+		}
+		var err error
+		if encoded[k], err = g.moved(starts); err != nil {
+			return nil, err
+		}
+		rows += g.rows
+	}
+	l.footer = f.encode(encoded, rows)
+	return l, nil
+}
+
+func (f *Footer) selectedLeaves(selection *pb.Selection) (indexes []int) {
+	selected := map[string]bool{"": true}
+	for _, name := range selection.GetColumns() {
+		selected[sqlname.Fold(name)] = true
+	}
+	for i, l := range f.leaves {
+		if selection == nil || selected[l.column] {
+			indexes = append(indexes, i)
+		}
+	}
+	return indexes
+}
+
+// joined sorts spans, and joins those that are near each other.
+func joined(spans []span) (ranges []span) {
+	slices.SortFunc(spans, func(a, b span) int { return cmp.Compare(a.from, b.from) })
+	for _, s := range spans {
+		if last := len(ranges) - 1; last >= 0 && s.from-ranges[last].to <= nearBytes {
+			ranges[last].to = max(ranges[last].to, s.to)
+		} else {
+			ranges = append(ranges, s)
+		}
+	}
+	return ranges
+}
+
+// place converts an offset in the object to one in the excerpt.
+func (l *layout) place(offset int64) int64 {
+	i := sort.Search(len(l.ranges), func(i int) bool { return l.ranges[i].to >= offset })
+	return l.places[i] + offset - l.ranges[i].from
+}
+
+// requests counts the requests for chunks of the whole process.
+var requests = semaphore.NewWeighted(bucket.Requests)
+
+// write makes an excerpt's file. The footer comes last, so that the file is invalid until all chunks are complete.
+func (f *Footer) write(ctx context.Context, o processor.Object, l *layout, path string) (err error) {
+	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	defer func() { err = cmp.Or(err, file.Close()) }()
+	if _, err := file.WriteString(magic); err != nil {
+		return err
+	}
+	copies, ctx := errgroup.WithContext(ctx)
+	for _, r := range l.ranges {
+		for from := r.from; from < r.to; from += requestBytes {
+			if err := requests.Acquire(ctx, 1); err != nil {
+				return cmp.Or(copies.Wait(), err)
+			}
+			copies.Go(func() error {
+				defer requests.Release(1)
+				return f.copy(ctx, o, span{from, min(from+requestBytes, r.to)}, io.NewOffsetWriter(file, l.place(from)))
+			})
+		}
+	}
+	if err := copies.Wait(); err != nil {
+		return err
+	}
+	_, err = file.WriteAt(l.footer, l.places[len(l.ranges)])
+	return err
+}

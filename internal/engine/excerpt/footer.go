@@ -1,0 +1,187 @@
+package excerpt
+
+import (
+	"bytes"
+	"container/list"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"sync"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// The sizes are in bytes.
+const (
+	// tailBytes is the first request for a footer. A file of up to smallFile is fetched whole instead.
+	tailBytes, smallFile = 64 << 10, 256 << 10
+	// maxFooter limits one footer, and the sum of the large ones that are being read.
+	maxFooter = 128 << 20
+	// cachedBytes limits the footers that a process keeps, beside the latest.
+	cachedBytes = 64 << 20
+)
+
+// magic begins and ends a Parquet file. The trailer has the footer's size and the magic.
+const (
+	magic        = "PAR1"
+	trailerBytes = 8
+)
+
+// Footer describes one version of a Parquet file. It never changes.
+type Footer struct {
+	of identity
+	// tail is the file's last bytes, which include the footer.
+	tail []byte
+	// fields are the footer's own, as they are encoded.
+	fields []field
+	leaves []leaf
+	groups []group
+	// starts has the offsets at which any part of the file begins, ascending. The last is the footer's.
+	starts []int64
+}
+
+// identity names a version of an object.
+type identity struct {
+	url, version string
+	size         int64
+}
+
+// group is a row group. It stays encoded, which takes a fifth of the memory.
+type group struct {
+	firstRow, rows, bytes int64
+	encoded               []byte
+}
+
+// Rows returns the number of rows in the file, and in each row group.
+func (f *Footer) Rows() (all int64, groups []int64) {
+	for _, g := range f.groups {
+		all, groups = all+g.rows, append(groups, g.rows)
+	}
+	return all, groups
+}
+
+// Empty returns a Parquet file with the same schema and metadata, and no rows.
+func (f *Footer) Empty() []byte { return append([]byte(magic), f.encode(nil, 0)...) }
+
+// copy writes some bytes of the file. It requests those that the tail lacks.
+func (f *Footer) copy(ctx context.Context, o processor.Object, s span, to io.Writer) error {
+	tailStart := o.Size - int64(len(f.tail))
+	if s.from < tailStart {
+		if err := o.Copy(ctx, s.from, min(s.to, tailStart)-s.from, to); err != nil {
+			return err
+		}
+	}
+	_, err := to.Write(f.tail[max(s.from-tailStart, 0):max(s.to-tailStart, 0)])
+	return err
+}
+
+// extendTail makes the tail a number of bytes long.
+func (f *Footer) extendTail(ctx context.Context, o processor.Object, size int64) error {
+	tail := bytes.NewBuffer(make([]byte, 0, size+bytes.MinRead))
+	err := f.copy(ctx, o, span{o.Size - size, o.Size}, tail)
+	f.tail = tail.Bytes()
+	return err
+}
+
+// largeFooters counts the bytes of the footers that need a second request, while they are read.
+var largeFooters = semaphore.NewWeighted(maxFooter)
+
+// ReadFooter returns an object's footer, from the process's cache or with at most two requests. An invalid
+// one is a failure of class FATAL.
+func ReadFooter(ctx context.Context, o processor.Object) (*Footer, error) {
+	f := &Footer{of: identity{o.URL, o.Version, o.Size}}
+	if known := footers.get(f.of); known != nil {
+		return known, nil
+	}
+	first := o.Size
+	if first > smallFile {
+		first = tailBytes
+	}
+	if err := f.extendTail(ctx, o, max(first, 0)); err != nil {
+		return nil, err
+	}
+	size, err := f.encodedSize()
+	if err != nil {
+		return nil, f.invalid(err)
+	}
+	if size+trailerBytes > first {
+		if err := largeFooters.Acquire(ctx, size); err != nil {
+			return nil, err
+		}
+		defer largeFooters.Release(size)
+		if err := f.extendTail(ctx, o, size+trailerBytes); err != nil {
+			return nil, err
+		}
+	}
+	if err := f.decode(f.tail[int64(len(f.tail))-trailerBytes-size:][:size]); err != nil {
+		return nil, f.invalid(err)
+	}
+	footers.put(f)
+	return f, nil
+}
+
+// encodedSize reads the trailer.
+func (f *Footer) encodedSize() (int64, error) {
+	if bytes.HasSuffix(f.tail, []byte("PARE")) {
+		return 0, errEncrypted
+	}
+	if len(f.tail) < trailerBytes || !bytes.HasSuffix(f.tail, []byte(magic)) {
+		return 0, errors.New("it doesn't end with " + magic + ", so it is incomplete or has another format")
+	}
+	switch size := int64(binary.LittleEndian.Uint32(f.tail[len(f.tail)-trailerBytes:])); {
+	case size > f.of.size-trailerBytes-int64(len(magic)):
+		return 0, errors.New("its footer is larger than the file")
+	case size > maxFooter:
+		return 0, fmt.Errorf("its footer has more than %d MiB: write smaller files, or larger row groups", maxFooter>>20)
+	default:
+		return size, nil
+	}
+}
+
+func (f *Footer) invalid(err error) error {
+	return processor.Fatal("%s: can't be read as Parquet: %v", f.of.url, err)
+}
+
+// memory estimates the bytes that a footer takes.
+func (f *Footer) memory() int {
+	return 1<<10 + cap(f.tail) + 8*cap(f.starts) + 64*(cap(f.leaves)+cap(f.groups))
+}
+
+// footerCache keeps the footers that were used last.
+type footerCache struct {
+	lock   sync.Mutex
+	byUse  list.List // of *Footer; the latest is in front
+	places map[identity]*list.Element
+	bytes  int
+}
+
+var footers = footerCache{places: map[identity]*list.Element{}}
+
+func (c *footerCache) get(of identity) *Footer {
+	c.lock.Lock()
+	defer c.lock.Unlock()
+	place := c.places[of]
+	if place == nil {
+		return nil
+	}
+	c.byUse.MoveToFront(place)
+	return place.Value.(*Footer)
+}
+
+func (c *footerCache) put(f *Footer) {
+	c.lock.Lock()
+	defer c.lock.Unlock()
+	if f.of.version == "" || c.places[f.of] != nil {
+		return
+	}
+	for c.bytes > cachedBytes {
+		oldest := c.byUse.Remove(c.byUse.Back()).(*Footer)
+		c.bytes -= oldest.memory()
+		delete(c.places, oldest.of)
+	}
+	c.places[f.of], c.bytes = c.byUse.PushFront(f), c.bytes+f.memory()
+}

@@ -1,0 +1,140 @@
+package excerpt
+
+import (
+	"cmp"
+	"encoding/binary"
+	"math"
+	"math/big"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/parquet"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// statistics describe the values of a chunk. Each may be absent.
+type statistics struct {
+	bounds bounds
+	// signed are the bounds of old writers, which compared all values as signed.
+	signed bounds
+	nulls  *int64
+}
+
+// bounds are an encoded minimum and maximum.
+type bounds struct{ min, max []byte }
+
+// mayMatch reports whether a row of a group may pass a condition. When in doubt, it may.
+func (f *Footer) mayMatch(g *decodedGroup, c *pb.Condition) bool {
+	switch c.GetOperator() {
+	case "AND":
+		return !slices.ContainsFunc(c.GetOperands(), func(c *pb.Condition) bool { return !f.mayMatch(g, c) })
+	case "OR":
+		return slices.ContainsFunc(c.GetOperands(), func(c *pb.Condition) bool { return f.mayMatch(g, c) })
+	}
+	at := slices.IndexFunc(f.leaves, func(l leaf) bool { return l.flat && sqlname.Equal(l.column, c.GetColumn().GetName()) })
+	if at < 0 {
+		return true
+	}
+	s := g.chunks[at].statistics
+	hasValues := s.nulls == nil || *s.nulls != g.rows
+	switch least, most := f.leaves[at].compare(s, c); c.GetOperator() {
+	case "IS NULL":
+		return s.nulls == nil || *s.nulls != 0
+	case "IS NOT NULL":
+		return hasValues
+	case "=":
+		return hasValues && least <= 0 && most >= 0
+	case "<":
+		return hasValues && least < 0
+	case "<=":
+		return hasValues && least <= 0
+	case ">":
+		return hasValues && most > 0
+	case ">=":
+		return hasValues && most >= 0
+	}
+	return true
+}
+
+// compare compares a chunk's least and greatest value with a condition's. It returns -1 and 1 if they are unknown.
+func (o order) compare(s statistics, c *pb.Condition) (least, most int) {
+	b := s.bounds
+	if isInteger := o.physical == parquet.Types.Int32 || o.physical == parquet.Types.Int64; b.min == nil && isInteger && !o.unsigned {
+		b = s.signed
+	}
+	switch value := c.GetValue(); {
+	case b.min == nil || b.max == nil:
+	case o.family == "" || o.family != familyOf(c.GetColumn().GetType()):
+	case o.family == "VARCHAR": // a truncated maximum stands for all texts that begin with it
+		return strings.Compare(string(b.min), value), cmp.Or(strings.Compare(string(b.max), value[:min(len(value), len(b.max))]), 1)
+	case o.family == "FLOAT" || o.family == "DOUBLE":
+		return compareFloats(b, c)
+	default:
+		low, high := o.integer(b.min, -1), o.integer(b.max, 1)
+		if number, ok := new(big.Int).SetString(value, 10); ok && ascending(low, high) {
+			return low.Cmp(number), high.Cmp(number)
+		}
+	}
+	return -1, 1
+}
+
+func ascending(low, high *big.Int) bool { return low != nil && high != nil && low.Cmp(high) <= 0 }
+
+// compareFloats is compare for FLOAT and DOUBLE. Bounds omit NaN, which is the greatest number in SQL. So the
+// maximum rules out only an equality.
+func compareFloats(b bounds, c *pb.Condition) (least, most int) {
+	low, high := float(b.min), float(b.max)
+	value, err := strconv.ParseFloat(c.GetValue(), 64)
+	switch ordered := low <= high; {
+	case err != nil || math.IsNaN(value) || !ordered:
+		return -1, 1
+	case c.GetOperator() == "=":
+		return cmp.Compare(low, value), cmp.Compare(high, value)
+	}
+	return cmp.Compare(low, value), 1
+}
+
+func float(encoded []byte) float64 {
+	switch len(encoded) {
+	case 4:
+		return float64(math.Float32frombits(binary.LittleEndian.Uint32(encoded)))
+	case 8:
+		return math.Float64frombits(binary.LittleEndian.Uint64(encoded))
+	}
+	return math.NaN()
+}
+
+// integer decodes a bound in DuckDB's unit; nil if it can't. A time that loses digits moves outward, by -1 or 1.
+func (o order) integer(encoded []byte, outward int64) *big.Int {
+	const widestDecimal = 16 // bytes
+	switch o.physical {
+	case parquet.Types.Int32, parquet.Types.Int64:
+		if len(encoded) != o.physical.ByteSize() {
+			return nil
+		}
+		encoded = slices.Clone(encoded)
+		slices.Reverse(encoded)
+	case parquet.Types.FixedLenByteArray:
+		if len(encoded) != o.length || o.length == 0 || o.length > widestDecimal {
+			return nil
+		}
+	default:
+		return nil
+	}
+	n := new(big.Int).SetBytes(encoded)
+	if !o.unsigned && encoded[0] >= 0x80 {
+		n.Sub(n, new(big.Int).Lsh(big.NewInt(1), uint(8*len(encoded))))
+	}
+	switch {
+	case o.shift == 0:
+		return n
+	case n.CmpAbs(big.NewInt(math.MaxInt64)) >= 0: // DuckDB's infinity is the same number in all units
+		return nil
+	case o.shift > 0:
+		return n.Mul(n, big.NewInt(1000))
+	}
+	return big.NewInt(n.Int64()/1000 + outward)
+}

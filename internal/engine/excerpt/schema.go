@@ -1,0 +1,135 @@
+package excerpt
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/parquet"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
+
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// maxDepth limits the nesting of a schema, over which Arrow's library and DuckDB recurse.
+const maxDepth = 256
+
+// leaf is a column of values, which has one chunk in each row group.
+type leaf struct {
+	// column is the lower-case name of the table's column that holds it. It is empty if DuckDB may rename
+	// the file's columns.
+	column string
+	order
+}
+
+// order says how a leaf's minimum and maximum are read. It is zero for a nested leaf.
+type order struct {
+	flat     bool
+	physical parquet.Type
+	length   int // of a FIXED_LEN_BYTE_ARRAY, in bytes
+	// family is familyOf the type that DuckDB gives the leaf; empty if its bounds are not used.
+	family   string
+	unsigned bool
+	// shift is the power of 10 that converts a stored time to DuckDB's unit.
+	shift int
+}
+
+// leavesOf checks that a schema is one tree, and returns its leaves.
+func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
+	awaited := []int32{1} // the children that each open level still lacks
+	column, seen, renamed := "", map[string]bool{"": true}, false
+	for i, element := range m.FileMetaData.Schema {
+		depth := len(awaited) - 1
+		if depth < 0 || depth > maxDepth || element.GetNumChildren() < 0 {
+			return nil, errDamaged
+		}
+		if awaited[depth]--; depth == 1 {
+			column = sqlname.Fold(element.Name)
+			renamed, seen[column] = renamed || seen[column], true
+		}
+		switch {
+		case element.GetNumChildren() > 0:
+			awaited = append(awaited, element.GetNumChildren())
+		case depth == 0 || element.Type == nil: // a group without fields
+		case depth == 1 && parquet.Repetition(element.GetRepetitionType()) != parquet.Repetitions.Repeated:
+			leaves = append(leaves, leaf{column, orderOf(m, i)})
+		default:
+			leaves = append(leaves, leaf{column: column})
+		}
+		for len(awaited) > 0 && awaited[len(awaited)-1] == 0 {
+			awaited = awaited[:len(awaited)-1]
+		}
+	}
+	if len(awaited) > 0 {
+		return nil, errDamaged
+	}
+	for i, o := range m.ColumnOrders[:min(len(m.ColumnOrders), len(leaves))] {
+		if !o.IsSetTYPE_ORDER() {
+			leaves[i].family = ""
+		}
+	}
+	if renamed {
+		clear(leaves)
+	}
+	return leaves, nil
+}
+
+// plainFamilies has the families of the physical types without an annotation.
+var plainFamilies = map[parquet.Type]string{
+	parquet.Types.Int32: exact(0), parquet.Types.Int64: exact(0), parquet.Types.Float: "FLOAT", parquet.Types.Double: "DOUBLE",
+}
+
+// orderOf returns the order of a flat element of the schema.
+func orderOf(m metadata.FileMetaData, i int) order {
+	element := m.FileMetaData.Schema[i]
+	o := order{flat: true, physical: parquet.Type(element.GetType()), length: int(element.GetTypeLength())}
+	logical, converted := element.LogicalType, ""
+	if element.IsSetConvertedType() {
+		converted = element.GetConvertedType().String()
+	}
+	switch {
+	case logical != nil && logical.IsSetTIMESTAMP():
+		t := logical.GetTIMESTAMP()
+		if o.family = "TIMESTAMP"; t.IsAdjustedToUTC {
+			o.family = "TIMESTAMP WITH TIME ZONE"
+		}
+		switch {
+		case t.Unit.IsSetMILLIS():
+			o.shift = 3
+		case t.Unit.IsSetNANOS() && t.IsAdjustedToUTC:
+			o.shift = -3
+		case t.Unit.IsSetNANOS():
+			o.family = "TIMESTAMP_NS"
+		}
+	case converted == "TIMESTAMP_MILLIS":
+		o.family, o.shift = "TIMESTAMP", 3
+	case converted == "TIMESTAMP_MICROS":
+		o.family = "TIMESTAMP"
+	case converted == "DATE":
+		o.family = "DATE"
+	case converted == "UTF8":
+		o.family = "VARCHAR"
+	case converted == "DECIMAL":
+		o.family = exact(int(element.GetScale()))
+	case strings.Contains(converted, "INT_"):
+		o.family, o.unsigned = exact(0), converted[0] == 'U'
+	case converted == "" && logical == nil:
+		o.family = plainFamilies[o.physical]
+	}
+	return o
+}
+
+// exact is the family of the integers or decimals with some digits after the point.
+func exact(scale int) string { return fmt.Sprint("exact ", scale) }
+
+// familyOf returns the same text for the types between which a cast keeps the stored number.
+func familyOf(typ string) string {
+	var digits, scale int
+	if n, _ := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &digits, &scale); n == 2 {
+		return exact(scale)
+	}
+	switch strings.TrimPrefix(typ, "U") {
+	case "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT":
+		return exact(0)
+	}
+	return typ
+}

@@ -1,0 +1,226 @@
+package excerpt
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"math"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/parquet/metadata"
+	"github.com/apache/thrift/lib/go/thrift"
+)
+
+// A footer is a Thrift structure. An excerpt gets new row groups, and keeps the bytes of all other fields,
+// because DuckDB may know types that Arrow's library doesn't.
+
+// The numbers of a footer's fields. The format has 9 today.
+const (
+	rowsField, groupsField = 3, 4
+	maxFields              = 32
+)
+
+// maxPart limits an encoded row group, and each other field of a footer, in bytes. Decoding can make them
+// 40 times as large.
+const maxPart = 16 << 20
+
+var (
+	errDamaged   = errors.New("its footer is damaged")
+	errEncrypted = errors.New("it is encrypted")
+	errTooWide   = errors.New("its schema or its metadata is too large")
+)
+
+// field is an encoded field of a footer.
+type field struct {
+	number int16
+	kind   thrift.TType
+	value  []byte
+}
+
+// codec reads or writes Thrift in memory. Writing there can't fail.
+type codec struct {
+	*thrift.TCompactProtocol
+	buffer *bytes.Buffer
+}
+
+// newCodec returns a codec that refuses lists and strings which are longer than its data.
+func newCodec(data []byte) codec {
+	buffer, limits := bytes.NewBuffer(data), &thrift.TConfiguration{MaxMessageSize: int32(min(len(data), maxPart))}
+	return codec{thrift.NewTCompactProtocolConf(&thrift.TMemoryBuffer{Buffer: buffer}, limits), buffer}
+}
+
+// next returns the bytes of the next value.
+func (c codec) next(kind thrift.TType) ([]byte, error) {
+	rest := c.buffer.Bytes()
+	if c.Skip(context.Background(), kind) != nil {
+		return nil, errDamaged
+	}
+	if size := len(rest) - c.buffer.Len(); size <= maxPart {
+		return rest[:size], nil
+	}
+	return nil, errTooWide
+}
+
+// newLike and newIn allocate the structures of Arrow's library, whose types are internal.
+func newLike[T any](*T) *T { return new(T) }
+
+func newIn[T any]([]*T) *T { return new(T) }
+
+func newMetadata() (m metadata.FileMetaData) {
+	m.FileMetaData = newLike(m.FileMetaData)
+	return m
+}
+
+// decode reads and checks a footer.
+func (f *Footer) decode(encoded []byte) error {
+	groups, err := f.splitFields(newCodec(encoded))
+	if err != nil {
+		return err
+	}
+	m := newMetadata()
+	if m.Read(context.Background(), newCodec(f.encode(nil, 0))) != nil {
+		return errDamaged
+	}
+	if m.IsSetEncryptionAlgorithm() {
+		return errEncrypted
+	}
+	if f.leaves, err = leavesOf(m); err != nil {
+		return err
+	}
+	data, rows := span{int64(len(magic)), f.of.size - trailerBytes - int64(len(encoded))}, int64(0)
+	for _, encoded := range groups {
+		g, err := decodeGroup(encoded)
+		if err != nil || g.rows < 0 || g.rows > math.MaxInt64-rows {
+			return cmp.Or(err, errDamaged)
+		}
+		if g.rows == 0 {
+			continue
+		}
+		if len(g.chunks) != len(f.leaves) || slices.ContainsFunc(g.chunks, func(c chunk) bool { return !data.holds(c.span) }) {
+			return errDamaged
+		}
+		f.groups, rows = append(f.groups, group{rows, g.rows, g.bytes, encoded}), rows+g.rows
+		f.starts = append(f.starts, slices.DeleteFunc(g.starts, func(at int64) bool { return !data.holds(span{at, at}) })...)
+	}
+	f.starts = append(f.starts, data.to)
+	slices.Sort(f.starts)
+	return nil
+}
+
+// splitFields sets f.fields, and returns the encoded row groups.
+func (f *Footer) splitFields(c codec) (groups [][]byte, err error) {
+	for range maxFields {
+		_, kind, number, err := c.ReadFieldBegin(context.Background())
+		next := field{number: number, kind: kind}
+		switch {
+		case err != nil:
+			return nil, errDamaged
+		case kind == thrift.STOP:
+			return groups, nil
+		case number == groupsField && kind == thrift.LIST:
+			groups, err = splitGroups(c)
+		default:
+			next.value, err = c.next(kind)
+		}
+		if err != nil {
+			return nil, err
+		}
+		if kind != thrift.BOOL { // it has no bytes of its own, and the format defines none
+			f.fields = append(f.fields, next)
+		}
+	}
+	return nil, errDamaged
+}
+
+// maxGroups limits the row groups of a file.
+const maxGroups = 1 << 20
+
+func splitGroups(c codec) (groups [][]byte, err error) {
+	_, count, err := c.ReadListBegin(context.Background())
+	if err != nil || count > maxGroups {
+		return nil, errDamaged
+	}
+	groups = make([][]byte, count)
+	for i := 0; i < count && err == nil; i++ {
+		groups[i], err = c.next(thrift.STRUCT)
+	}
+	return groups, err
+}
+
+// encode returns the footer with other row groups, and its trailer.
+func (f *Footer) encode(groups [][]byte, rows int64) []byte {
+	c, ctx := newCodec(nil), context.Background()
+	for _, field := range f.fields {
+		_ = c.WriteFieldBegin(ctx, "", field.kind, field.number)
+		switch field.number {
+		case rowsField:
+			_ = c.WriteI64(ctx, rows)
+		case groupsField:
+			_ = c.WriteListBegin(ctx, thrift.STRUCT, len(groups))
+			c.buffer.Write(slices.Concat(groups...))
+		default:
+			c.buffer.Write(field.value)
+		}
+	}
+	_ = c.WriteFieldStop(ctx)
+	return append(binary.LittleEndian.AppendUint32(c.buffer.Bytes(), uint32(c.buffer.Len())), magic...)
+}
+
+// decodedGroup is a row group's description.
+type decodedGroup struct {
+	rows, bytes int64
+	chunks      []chunk // one for each leaf
+	starts      []int64 // of its chunks, Bloom filters and page indexes
+	// moved encodes the group with new offsets of its chunks. Call it once.
+	moved func(starts []int64) ([]byte, error)
+}
+
+// chunk is a column's pages in a row group.
+type chunk struct {
+	span
+	statistics
+}
+
+func decodeGroup(encoded []byte) (*decodedGroup, error) {
+	stored := newIn(newMetadata().RowGroups)
+	if stored.Read(context.Background(), newCodec(encoded)) != nil {
+		return nil, errDamaged
+	}
+	g := &decodedGroup{rows: stored.NumRows}
+	for _, column := range stored.Columns {
+		m := column.MetaData
+		if m == nil || column.GetFilePath() != "" {
+			return nil, errors.New("its columns are in other files")
+		}
+		c := chunk{span: span{from: m.DataPageOffset}}
+		if m.GetDictionaryPageOffset() >= int64(len(magic)) { // some writers give 0 for none
+			c.from = m.GetDictionaryPageOffset()
+		}
+		if c.to = c.from + m.TotalCompressedSize; m.Statistics != nil {
+			s := m.Statistics
+			c.statistics = statistics{bounds{s.MinValue, s.MaxValue}, bounds{s.Min, s.Max}, s.NullCount}
+		}
+		g.chunks, g.bytes = append(g.chunks, c), g.bytes+c.size()
+		g.starts = append(g.starts, c.from, m.GetBloomFilterOffset(), column.GetColumnIndexOffset(), column.GetOffsetIndexOffset())
+	}
+	g.moved = func(starts []int64) ([]byte, error) {
+		stored.FileOffset, stored.TotalCompressedSize, stored.Ordinal = nil, nil, nil
+		for i, column := range stored.Columns {
+			m := column.MetaData
+			m.DataPageOffset += starts[i] - g.chunks[i].from
+			if m.DictionaryPageOffset = nil; m.DataPageOffset != starts[i] {
+				m.DictionaryPageOffset = &starts[i]
+			}
+			// Bloom filters and page indexes only save reads, which have been made.
+			m.IndexPageOffset, m.BloomFilterOffset, m.BloomFilterLength = nil, nil, nil
+			stored.Columns[i] = newLike(column)
+			stored.Columns[i].MetaData = m
+		}
+		c := newCodec(nil)
+		err := stored.Write(context.Background(), c)
+		return c.buffer.Bytes(), err
+	}
+	return g, nil
+}

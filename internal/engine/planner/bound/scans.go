@@ -1,0 +1,142 @@
+package bound
+
+import (
+	"encoding/json"
+	"fmt"
+	"math/big"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// Scans are the scans of tables in an optimized plan. They have the columns and the conditions that DuckDB has
+// pushed into them.
+type Scans []object
+
+// ReadScans reads the result of json_serialize_plan with optimize, for a query over real tables.
+func ReadScans(document string) (Scans, error) {
+	root, err := decode(document)
+	return scansBelow(root), err
+}
+
+func scansBelow(n object) (found Scans) {
+	if text(n, "type") == "LOGICAL_GET" && text(n, "name") == "seq_scan" {
+		found = Scans{n}
+	}
+	for _, child := range objects(n, "children") {
+		found = append(found, scansBelow(child)...)
+	}
+	return found
+}
+
+// maxTests limits the tests in the conditions on one table, since each row group takes them all.
+const maxTests = 1000
+
+// Selection returns what all scans of a table read of the columns for which stored is true.
+func (s Scans) Selection(table string, columns []*pb.Column, stored func(*pb.Column) bool) *pb.Selection {
+	selection, tests := &pb.Selection{Table: table, Rows: &pb.Condition{Operator: "OR"}}, 0
+	use := func(index any) bool {
+		i := number(index)
+		if i >= len(columns) || !stored(columns[i]) {
+			return false
+		}
+		selection.Columns = append(selection.Columns, columns[i].GetName())
+		return true
+	}
+	for _, scan := range s {
+		if !sqlname.Equal(text(field(scan, "function_data"), "table"), table) {
+			continue
+		}
+		for _, c := range objects(scan, "column_indexes") {
+			use(c["index"])
+		}
+		all := &pb.Condition{Operator: "AND"}
+		for _, filter := range objects(field(scan, "table_filters"), "filters") {
+			if i := number(filter["key"]); use(filter["key"]) {
+				c := &filtered{column: columns[i], typ: objects(scan, "returned_types")[i]}
+				if condition := c.condition(field(filter, "value")); tests+c.tests <= maxTests {
+					all.Operands, tests = append(all.Operands, condition), tests+c.tests
+				}
+			}
+		}
+		selection.Rows.Operands = append(selection.Rows.Operands, all)
+	}
+	slices.Sort(selection.Columns)
+	selection.Columns = slices.Compact(selection.Columns)
+	return selection
+}
+
+// filtered is a column with a filter.
+type filtered struct {
+	column *pb.Column
+	typ    object
+	tests  int // that were made of the filter
+}
+
+// operators has the operators of conditions, by DuckDB's names.
+var operators = map[string]string{
+	"CONJUNCTION_AND": "AND", "CONJUNCTION_OR": "OR", "COMPARE_EQUAL": "=",
+	"COMPARE_LESSTHAN": "<", "COMPARE_LESSTHANOREQUALTO": "<=", "COMPARE_GREATERTHAN": ">", "COMPARE_GREATERTHANOREQUALTO": ">=",
+	"IS_NULL": "IS NULL", "OPERATOR_IS_NULL": "IS NULL", "IS_NOT_NULL": "IS NOT NULL", "OPERATOR_IS_NOT_NULL": "IS NOT NULL",
+}
+
+// condition converts a filter. A part that is not understood has no operator, so that all rows pass it.
+func (c *filtered) condition(filter object) *pb.Condition {
+	combined := &pb.Condition{}
+	switch kind := text(filter, "filter_type"); kind {
+	case "OPTIONAL_FILTER": // another operator applies it again
+		return c.condition(field(filter, "child_filter"))
+	case "CONSTANT_COMPARISON":
+		return c.comparison(operators[text(filter, "comparison_type")], field(filter, "constant"))
+	case "IS_NULL", "IS_NOT_NULL":
+		return c.test(operators[kind], "")
+	case "EXPRESSION_FILTER":
+		e := field(filter, "expr")
+		if of := objects(e, "children"); text(e, "expression_class") == "BOUND_OPERATOR" && len(of) == 1 && text(of[0], "type") == "BOUND_REF" {
+			return c.test(operators[text(e, "type")], "")
+		}
+	case "IN_FILTER":
+		for _, value := range objects(filter, "values") {
+			combined.Operator, combined.Operands = "OR", append(combined.Operands, c.comparison("=", value))
+		}
+	case "CONJUNCTION_AND", "CONJUNCTION_OR":
+		for _, child := range objects(filter, "child_filters") {
+			combined.Operator, combined.Operands = operators[kind], append(combined.Operands, c.condition(child))
+		}
+	}
+	return combined
+}
+
+func (c *filtered) comparison(operator string, constant object) *pb.Condition {
+	if value, ok := storedValue(constant["value"]); ok && sameType(field(constant, "type"), c.typ) {
+		return c.test(operator, value)
+	}
+	return c.test("", "")
+}
+
+func (c *filtered) test(operator, value string) *pb.Condition {
+	if c.tests++; operator == "" {
+		return &pb.Condition{}
+	}
+	return &pb.Condition{Operator: operator, Column: &pb.Column{Name: c.column.GetName(), Type: c.column.GetType()}, Value: value}
+}
+
+// storedValue returns a constant as in Condition.value.
+func storedValue(v any) (string, bool) {
+	const longest = 1 << 10 // bytes
+	switch v := v.(type) {
+	case json.Number:
+		return v.String(), true
+	case string: // decoding replaces invalid bytes
+		return v, len(v) <= longest && !strings.ContainsRune(v, utf8.RuneError)
+	case object: // the halves of 128 bits
+		upper, hasUpper := new(big.Int).SetString(fmt.Sprint(v["upper"]), 10)
+		if lower, hasLower := new(big.Int).SetString(fmt.Sprint(v["lower"]), 10); hasUpper && hasLower {
+			return upper.Add(upper.Lsh(upper, 64), lower).String(), true
+		}
+	}
+	return "", false
+}

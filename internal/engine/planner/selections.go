@@ -1,0 +1,67 @@
+package planner
+
+import (
+	"context"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// leastParquetBytes replaces leastObjectBytes for Parquet, of which a query often fetches only a tenth.
+const leastParquetBytes = 128 << 20
+
+func isRemoteParquet(files *pb.Plan) bool {
+	return files.GetFormat() == pb.Format_FORMAT_PARQUET && slices.ContainsFunc(files.GetFragments(), source.IsObject)
+}
+
+// addSelections tells each query's step what it needs of remote Parquet files.
+func (b *builder) addSelections(ctx context.Context) {
+	for _, stage := range b.stages {
+		for i, step := range stage.GetSteps() {
+			tables := slices.Clone(step.GetSql().GetTables())
+			if i == 0 && step.GetSql() != nil {
+				tables = append(tables, &pb.Table{Name: "batch", Columns: step.GetSql().GetColumns(), Files: b.scannedBy(stage)})
+			}
+			if tables = slices.DeleteFunc(tables, func(t *pb.Table) bool { return !isRemoteParquet(t.GetFiles()) }); len(tables) > 0 {
+				step.GetSql().Selections = b.selections(ctx, step.GetSql(), tables)
+			}
+		}
+	}
+}
+
+// scannedBy returns the files that a stage splits into batches; nil if there are none.
+func (b *builder) scannedBy(stage *pb.StagePlan) *pb.Plan {
+	if scansInput(stage) {
+		return b.plan
+	}
+	for _, t := range b.tables {
+		if t.GetName() == stage.GetScan().GetTable().GetName() {
+			return t.GetFiles()
+		}
+	}
+	return nil
+}
+
+// selections returns what a query needs of some tables; none if that is uncertain.
+func (p *planner) selections(ctx context.Context, step *pb.SqlStep, tables []*pb.Table) (list []*pb.Selection) {
+	if len(step.GetBefore()) > 0 || step.GetQuery() == sql.Table {
+		return nil
+	}
+	plan, err := p.queries.Optimized(ctx, step)
+	if err != nil {
+		return nil
+	}
+	scans, err := bound.ReadScans(plan)
+	if err != nil {
+		return nil
+	}
+	for _, t := range tables {
+		inFiles := func(c *pb.Column) bool { return format.Find(t.GetFiles().GetColumns(), c.GetName()) != nil }
+		list = append(list, scans.Selection(t.GetName(), t.GetColumns(), inFiles))
+	}
+	return list
+}

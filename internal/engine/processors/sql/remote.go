@@ -1,0 +1,121 @@
+package sql
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/excerpt"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/temp"
+)
+
+// AllColumnsCounter counts the batches that have fetched whole row groups, because DuckDB has read a column that
+// the plan doesn't select. It should never appear.
+const AllColumnsCounter = "batches that fetched all columns"
+
+func isRemote(in processor.Input) bool {
+	return slices.ContainsFunc(in.Parts, func(p processor.Part) bool { return p.Object != nil })
+}
+
+// withExcerpts runs the batch. If its excerpts lack a column, the step fetches all columns from then on.
+func (r *run) withExcerpts(ctx context.Context) error {
+	defer r.excerpts.Close()
+	selects := !r.q.fetchesAll.Load()
+	if !selects {
+		r.a.Count(AllColumnsCounter, 1)
+	}
+	err := r.batch(ctx)
+	if selects && excerpt.LacksColumn(err) {
+		if r.q.fetchesAll.Store(true); r.wrote || r.in.Format != pb.Format_FORMAT_PARQUET {
+			return errors.New("the query reads more columns of its Parquet files than planned: a retry fetches all")
+		}
+		r.excerpts.Close()
+		return r.withExcerpts(ctx)
+	}
+	if failed, ok := errors.AsType[*duckdb.Error](err); ok {
+		failed.Message = r.excerpts.WithURLs(failed.Message)
+	} else if failed, ok := errors.AsType[*processor.Failure](err); ok && failed.InTable {
+		failed.Detail.Message = r.excerpts.WithURLs(failed.Error())
+	}
+	return err
+}
+
+// selection returns what the query needs of a table; nil for all of it.
+func (r *run) selection(table string) *pb.Selection {
+	for _, s := range r.q.step.GetSelections() {
+		if s.GetTable() == table && !r.q.fetchesAll.Load() {
+			return s
+		}
+	}
+	return nil
+}
+
+// fetch returns an input of Parquet files in which all parts are local.
+func (r *run) fetch(ctx context.Context, in processor.Input, request excerpt.Request) (_ processor.Input, err error) {
+	if !isRemote(in) {
+		return in, nil
+	}
+	if in.Parts, err = r.excerpts.Fetch(ctx, in.Parts, request); temp.IsFull(err) {
+		err = processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "the disk has no room for the columns of remote Parquet files: %v", err)
+	}
+	return in, err
+}
+
+// allow lets an instance read the files of an input, if they are Parquet.
+func (r *run) allow(k *kind, in processor.Input) error {
+	if in.Format != pb.Format_FORMAT_PARQUET {
+		return nil
+	}
+	k.files.add(in)
+	if k.folders = append(k.folders, r.q.engine.folders(in.Folder)...); !isRemote(in) {
+		return nil
+	}
+	folder, err := r.q.excerpts.Path()
+	k.folders = append(k.folders, folder)
+	return err
+}
+
+// unionOf appends the rows of some queries. DuckDB reads the first column of a union even if a query needs
+// none, so that column is a constant.
+func unionOf(selects []string, columns []*pb.Column) string {
+	switch len(selects) {
+	case 0:
+		return duckdb.SelectNulls(columns) + " WHERE false"
+	case 1:
+		return selects[0]
+	}
+	const constant = `"union/constant"`
+	for i, query := range selects {
+		selects[i] = fmt.Sprintf("SELECT 0 AS %s, * FROM (%s)", constant, query)
+	}
+	return fmt.Sprintf("SELECT * EXCLUDE (%s) FROM (%s)", constant, strings.Join(selects, " UNION ALL "))
+}
+
+// dataOptimizers would change a plan because the planner's tables are empty, or add scans to it.
+const dataOptimizers = "statistics_propagation, late_materialization, join_filter_pushdown, row_group_pruner"
+
+// Optimized returns the optimized plan of a checked query as JSON. The plan holds for any content of its tables.
+func (p *Planner) Optimized(ctx context.Context, step *pb.SqlStep) (string, error) {
+	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s'; CREATE OR REPLACE TEMP TABLE batch (%s);", dataOptimizers, duckdb.ColumnList(step.GetColumns()))
+	for _, t := range step.GetTables() {
+		setup += fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s (%s);", duckdb.QuoteName(t.GetName()), duckdb.ColumnList(t.GetColumns()))
+	}
+	if now := step.GetNowUnixMicros(); now != 0 {
+		setup += duckdb.FreezeClocks(now)
+	}
+	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	var rows [][]string
+	err := p.Exec(uninterrupted, setup)
+	if err == nil {
+		rows, err = p.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), optimize := true, skip_null := true)", step.GetQuery())
+	}
+	if err = errors.Join(err, p.Exec(uninterrupted, "ROLLBACK; RESET disabled_optimizers")); err != nil {
+		return "", err
+	}
+	return rows[0][0], nil
+}

@@ -1,0 +1,60 @@
+package source
+
+import (
+	"context"
+	"io"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/excerpt"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// object returns a fragment's object for package excerpt, if the roots allow it.
+func (o Options) object(f *pb.Fragment) (processor.Object, error) {
+	r, err := remoteOf(f, o.Roots)
+	if err != nil {
+		return processor.Object{}, openError(f, err)
+	}
+	return processor.Object{
+		URL: f.GetPath(), Version: f.GetVersion(), Size: f.GetSizeBytes(),
+		Copy: func(ctx context.Context, offset, length int64, to io.Writer) error {
+			return readFailed(ctx, f, r.copy(ctx, offset, length, to))
+		},
+	}, nil
+}
+
+// copy writes exactly length bytes, or fails.
+func (r remote) copy(ctx context.Context, offset, length int64, to io.Writer) error {
+	body, err := r.bucket.Read(ctx, r.object, offset, length)
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	if n, err := io.Copy(to, body); err != nil || n == length {
+		return err
+	}
+	return &bucket.Error{Location: r.object.Key, Kind: bucket.ErrChanged, Text: "has another size than its listing says"}
+}
+
+// isParquetObject reports whether an object's name or the job says that it is Parquet. Its footer will prove
+// that, so its start needs no request.
+func (s *sniffer) isParquetObject(f *pb.Fragment) bool {
+	if !s.options.isRemote(f) || f.GetExtent() == 0 {
+		return false
+	}
+	kind := s.kindOf(f)
+	return kind.format == pb.Format_FORMAT_PARQUET && max(kind.compression, s.source.GetCompression()) <= pb.Compression_COMPRESSION_NONE
+}
+
+// footerOf returns the footer of a remote Parquet file; nil for any other file.
+func (s *sniffer) footerOf(f *pb.Fragment) (*excerpt.Footer, error) {
+	if s.Format != pb.Format_FORMAT_PARQUET || !s.options.isRemote(f) {
+		return nil, nil
+	}
+	object, err := s.options.object(f)
+	if err != nil {
+		return nil, err
+	}
+	return excerpt.ReadFooter(s.ctx, object)
+}

@@ -40,7 +40,7 @@ const absent = 1 << 60
 
 // LacksColumn reports whether DuckDB has failed because it needs a column that was not selected.
 func LacksColumn(err error) bool {
-	return err != nil && strings.Contains(err.Error(), "location "+strconv.FormatInt(absent, 10))
+	return err != nil && strings.Contains(err.Error(), "attempted range: ["+strconv.FormatInt(absent, 10))
 }
 
 // span is the bytes or the rows [from, to) of a file.

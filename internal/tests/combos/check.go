@@ -48,8 +48,9 @@ type runner func(ctx context.Context, slots int, file []byte) (*output, error)
 
 // checker compares jobs with DuckDB, one at a time.
 type checker struct {
-	db  *duckdb.DB
-	run runner
+	db     *duckdb.DB
+	run    runner
+	remote bool // see Job.Remote
 }
 
 // begin writes a job's input into a folder, and gives it to DuckDB.
@@ -74,6 +75,9 @@ func (c *checker) begin(ctx context.Context, job *Job, dir string) (*oracle, err
 // something for the records that it gets.
 func (c *checker) fresh(ctx context.Context, seed uint64, dir string) (*Job, *oracle, error) {
 	job, r := newJob(seed)
+	if c.remote {
+		job.Remote, job.Dialect.Relative = true, false
+	}
 	o, err := c.begin(ctx, job, dir)
 	if err == nil {
 		err = o.reads(job)

@@ -51,7 +51,7 @@ func newChecker(t *testing.T, run runner) *checker {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { db.Close() })
-	return &checker{db, run}
+	return &checker{db: db, run: run}
 }
 
 // newMill runs jobs in this process until the test ends.
@@ -150,6 +150,7 @@ func TestAgain(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	serveDisk(t)
 	c := newChecker(t, newMill(t))
 	if err := c.again(t.Context(), job, *again); err != nil {
 		t.Error(err)

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // Job is a random job: everything that follows from its seed, so that it can be
@@ -28,6 +29,8 @@ type Job struct {
 	Partitions int // 0 leaves the choice to the planner
 	// Binding means that the job's only step is a query of bindingGrammar.
 	Binding bool
+	// Remote means that the job reads its files from diskBucket.
+	Remote bool
 }
 
 // Step is one thing that is done to all records: some stages of the job, and what
@@ -117,23 +120,34 @@ func (j *Job) path(i int) string {
 }
 
 // given is the path of a file as the job gives it.
-func (j *Job) given(dir string, i int) string { return filepath.Join(j.base(dir), j.path(i)) }
+func (j *Job) given(dir string, i int) string { return location.Join(j.base(dir), j.path(i)) }
+
+// diskBucket is a bucket whose keys are the paths of temporary files. The tests serve it.
+const diskBucket = "s3://disk"
+
+// reach returns the location under which the job finds a folder.
+func (j *Job) reach(dir string) string {
+	if j.Remote {
+		return diskBucket + dir
+	}
+	return dir
+}
 
 // base is what the paths in the job begin with.
 func (j *Job) base(dir string) string {
 	if j.Dialect.Relative {
 		return ""
 	}
-	return dir
+	return j.reach(dir)
 }
 
 // files are the paths, or the pattern, that the job names.
 func (j *Job) files(dir string) []string {
 	switch j.Dialect.Named {
 	case "folder":
-		return []string{filepath.Join(j.base(dir), "in")}
+		return []string{location.Join(j.base(dir), "in")}
 	case "glob":
-		return []string{filepath.Join(j.base(dir), "in", "**", "*"+j.Dialect.extension())}
+		return []string{location.Join(j.base(dir), "in", "**", "*"+j.Dialect.extension())}
 	}
 	return j.paths(j.base(dir))
 }
@@ -165,7 +179,7 @@ func (j *Job) order() []int {
 func (j *Job) paths(dir string) []string {
 	all := make([]string, len(j.Data.Files))
 	for i := range all {
-		all[i] = filepath.Join(dir, j.path(i))
+		all[i] = location.Join(dir, j.path(i))
 	}
 	return all
 }
@@ -189,7 +203,7 @@ func (j *Job) file(dir string) ([]byte, error) {
 	batch, tables := map[string]int{"partitions": j.Partitions}, map[string]string{}
 	maps.Copy(batch, j.Cut)
 	for _, t := range j.Tables {
-		tables[t.Name] = t.pattern(dir)
+		tables[t.Name] = t.pattern(j.reach(dir))
 	}
 	job["batch"], job["tables"] = batch, tables
 	sink := map[string]any{}

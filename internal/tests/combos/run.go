@@ -14,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	queries "github.com/millrace/millrace/internal/engine/processors/sql"
 )
 
 const (
@@ -103,6 +104,9 @@ func run(ctx context.Context, client *api.Client, file []byte, tell func(*pb.Job
 		}
 		job = j
 		tell(job)
+	}
+	if job.GetStats().GetCounters().GetCustom()[queries.AllColumnsCounter] > 0 {
+		return nil, errors.Join(errors.New("the plan selects too few columns of remote Parquet files"), <-read)
 	}
 	if err := <-read; job.GetState() == pb.JobState_JOB_STATE_DONE {
 		return out, err

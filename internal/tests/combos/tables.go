@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/location"
 )
 
 // NamedTable is a table that a job's queries join with their input. Its columns are id, which is
@@ -44,7 +45,7 @@ func newTables(r *rand.Rand) []NamedTable {
 	return tables
 }
 
-func (t NamedTable) pattern(dir string) string { return filepath.Join(dir, t.Name, "*."+t.Format) }
+func (t NamedTable) pattern(dir string) string { return location.Join(dir, t.Name, "*."+t.Format) }
 
 // records is a query for the table's records. The first record of each text file has fixed values,
 // from which any reader detects the same types.

@@ -1,0 +1,278 @@
+package excerpt
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/apache/arrow-go/v18/parquet"
+	"github.com/apache/arrow-go/v18/parquet/file"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
+	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/corpus"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+func check(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// numbers returns an uncompressed file whose column n counts its rows.
+func numbers(t testing.TB, groups, rows int64) []byte {
+	values := array.NewInt64Builder(memory.DefaultAllocator)
+	for n := range groups * rows {
+		values.Append(n)
+	}
+	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: values.Type()}}, nil)
+	var out bytes.Buffer
+	plain := parquet.NewWriterProperties(parquet.WithDictionaryDefault(false))
+	check(t, pqarrow.WriteTable(array.NewTableFromSlice(schema, [][]arrow.Array{{values.NewArray()}}), &out, rows, plain, pqarrow.DefaultWriterProps()))
+	return out.Bytes()
+}
+
+// served is an object that counts its requests.
+type served struct {
+	processor.Object
+	requests atomic.Int64
+}
+
+var versions atomic.Int64
+
+func serve(content []byte) *served {
+	s := &served{Object: processor.Object{URL: "s3://b/x.parquet", Version: fmt.Sprint(versions.Add(1)), Size: int64(len(content))}}
+	s.Copy = func(_ context.Context, offset, length int64, to io.Writer) error {
+		s.requests.Add(1)
+		_, err := to.Write(content[offset : offset+length])
+		return err
+	}
+	return s
+}
+
+// rows returns a part of the object; all of it if to is 0.
+func (s *served) rows(from, to int64) []processor.Part {
+	return []processor.Part{{FromRow: from, ToRow: to, Whole: to == 0, Object: func() (processor.Object, error) { return s.Object, nil }}}
+}
+
+func TestRequestsAndFiles(t *testing.T) {
+	const rows = requestBytes/8 + 10_000 // a chunk takes two requests
+	disk := &Disk{Parent: t.TempDir(), MaxBytes: 3 * requestBytes / 2}
+	folder, small, large := disk.Folder(), serve(numbers(t, 3, 100)), serve(numbers(t, 2, rows))
+	for _, step := range []struct {
+		name     string
+		of       *served
+		from, to int64
+		again    bool
+		requests int64
+		left     int // files
+	}{
+		{"a small file comes whole", small, 0, 0, false, 1, 0},
+		{"its footer is cached", small, 0, 0, false, 0, 0},
+		{"a row needs its group", large, 0, 1, false, 3, 1},
+		{"the next row has the same excerpt", large, 1, 2, false, 0, 1},
+		{"that makes room for a table", large, rows, 2 * rows, true, 2, 1},
+		{"a table stays", large, rows, 2 * rows, true, 0, 1},
+	} {
+		batch := folder.Batch()
+		_, err := batch.Fetch(t.Context(), step.of.rows(step.from, step.to), Request{Again: step.again})
+		check(t, err)
+		batch.Close()
+		left, _ := os.ReadDir(folder.path)
+		if n := step.of.requests.Swap(0); n != step.requests || len(left) != step.left {
+			t.Errorf("%s: %d requests and %d files, want %d and %d", step.name, n, len(left), step.requests, step.left)
+		}
+	}
+	batch := folder.Batch()
+	if _, err := batch.Fetch(t.Context(), large.rows(0, 0), Request{}); !strings.Contains(fmt.Sprint(err), "--temp-bytes") {
+		t.Errorf("a batch over the limit gives %v", err)
+	}
+	batch.Close()
+	check(t, folder.Close())
+	if left, _ := os.ReadDir(disk.Parent); len(left) > 0 || disk.bytes != 0 {
+		t.Errorf("%v and %d bytes are left", left, disk.bytes)
+	}
+}
+
+// A batch that follows a failed one doesn't get its incomplete file.
+func TestFailedCopy(t *testing.T) {
+	content, folder := numbers(t, 1, smallFile/4), (&Disk{Parent: t.TempDir()}).Folder()
+	s, errCut := serve(content), errors.New("cut")
+	_, err := ReadFooter(t.Context(), s.Object)
+	check(t, err)
+	whole := s.Copy
+	s.Copy = func(ctx context.Context, offset, length int64, to io.Writer) error {
+		return errors.Join(whole(ctx, offset, length/2, to), errCut)
+	}
+	if _, err := folder.Batch().Fetch(t.Context(), s.rows(0, 0), Request{}); !errors.Is(err, errCut) {
+		t.Fatal(err)
+	}
+	s.Copy = whole
+	parts, err := folder.Batch().Fetch(t.Context(), s.rows(0, 0), Request{})
+	check(t, err)
+	path, _ := parts[0].Path()
+	if got, _ := os.ReadFile(path); !bytes.HasPrefix(got, content[:2*smallFile]) {
+		t.Error("the excerpt has other bytes than the object")
+	}
+}
+
+func withFooter(data, footer []byte) []byte {
+	return append(binary.LittleEndian.AppendUint32(slices.Concat(data, footer), uint32(len(footer))), magic...)
+}
+
+func TestHostileFooters(t *testing.T) {
+	good := numbers(t, 2, 10)
+	changed := func(change func(*metadata.FileMetaData)) []byte {
+		f, err := file.NewParquetReader(bytes.NewReader(good))
+		check(t, err)
+		change(f.MetaData())
+		footer, err := f.MetaData().Serialize(t.Context())
+		check(t, err)
+		return withFooter(good, footer)
+	}
+	_, err := ReadFooter(t.Context(), serve(changed(func(*metadata.FileMetaData) {})).Object)
+	check(t, err)
+	for name, content := range map[string][]byte{
+		"truncated":       good[:len(good)-1],
+		"only magic":      []byte(magic),
+		"huge footer":     []byte("PAR1\xff\xff\xff\xffPAR1"),
+		"huge list":       withFooter(good, []byte("\x29\xfc\xff\xff\xff\x2f")),
+		"deep structures": withFooter(good, bytes.Repeat([]byte{0x1c}, 1<<20)),
+		"negative rows":   changed(func(m *metadata.FileMetaData) { m.RowGroups[0].NumRows = -1 }),
+		"too many rows":   changed(func(m *metadata.FileMetaData) { m.RowGroups[0].NumRows = 1<<63 - 1 }),
+		"no chunks":       changed(func(m *metadata.FileMetaData) { m.RowGroups[1].Columns = nil }),
+		"other file":      changed(func(m *metadata.FileMetaData) { m.RowGroups[1].Columns[0].FilePath = new("/etc/passwd") }),
+		"huge chunk":      changed(func(m *metadata.FileMetaData) { m.RowGroups[1].Columns[0].MetaData.TotalCompressedSize = 1<<63 - 1 }),
+		"negative offset": changed(func(m *metadata.FileMetaData) { m.RowGroups[1].Columns[0].MetaData.DataPageOffset = -8 }),
+		"huge group":      changed(func(m *metadata.FileMetaData) { *m.FileMetaData.Schema[0].NumChildren = 1<<31 - 1 }),
+		"deep schema": changed(func(m *metadata.FileMetaData) {
+			m.FileMetaData.Schema = append(slices.Repeat(m.FileMetaData.Schema[:1], maxDepth), m.FileMetaData.Schema...)
+		}),
+	} {
+		if _, err := ReadFooter(t.Context(), serve(content).Object); !strings.HasPrefix(fmt.Sprint(err), "s3://b/x.parquet: can't be read as Parquet") {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestFooterCacheIsBounded(t *testing.T) {
+	tail, of := make([]byte, 1<<20), func(i int) identity { return identity{url: t.Name(), version: fmt.Sprint(i)} }
+	for i := range 2 * cachedBytes / len(tail) {
+		footers.put(&Footer{of: of(i), tail: tail})
+		footers.get(of(1))
+	}
+	if footers.get(of(0)) != nil || footers.get(of(1)) == nil || footers.bytes > cachedBytes+2*len(tail) {
+		t.Errorf("the cache has %d bytes, or not the footers that were used last", footers.bytes)
+	}
+}
+
+func FuzzFooter(f *testing.F) {
+	f.Add(numbers(f, 2, 3))
+	selection := &pb.Selection{Columns: []string{"n"}, Rows: &pb.Condition{Operator: ">", Column: &pb.Column{Name: "n", Type: "BIGINT"}, Value: "3"}}
+	f.Fuzz(func(t *testing.T, content []byte) {
+		footer, err := ReadFooter(t.Context(), serve(content).Object)
+		if err != nil {
+			return
+		}
+		if l, err := footer.layOut(footer.groups, selection); err == nil && l.places[len(l.ranges)] > int64(len(content)) {
+			t.Error("the excerpt has more data than its file")
+		}
+	})
+}
+
+// These are statistics that DuckDB doesn't write, and so the comparisons with it don't meet.
+func TestStatisticsOfOtherWriters(t *testing.T) {
+	of := func(low, high any) (b bounds) {
+		b.min, _ = binary.Append(nil, binary.LittleEndian, low)
+		b.max, _ = binary.Append(nil, binary.LittleEndian, high)
+		return b
+	}
+	const zoned = "TIMESTAMP WITH TIME ZONE"
+	ints, longs := parquet.Types.Int32, parquet.Types.Int64
+	for name, c := range map[string]struct {
+		typ           string
+		order         order
+		statistics    statistics
+		kept, dropped string
+	}{
+		"without NaN":  {"DOUBLE", order{}, statistics{bounds: of(0.0, 2.0)}, "> 5,>= Infinity,= NaN,< NaN,= -0.0", "= 5,< 0"},
+		"with NaN":     {"DOUBLE", order{}, statistics{bounds: of(1.0, float(nil))}, "< 0,= 5", ""},
+		"truncated":    {"VARCHAR", order{}, statistics{bounds: of([]byte("ab"), []byte("cd"))}, "= cde,> cde,> c,<= ab", "= ce,< ab,> é"},
+		"old text":     {"VARCHAR", order{}, statistics{signed: of([]byte("é"), []byte("b"))}, "= a,= é", ""},
+		"old unsigned": {"UINTEGER", order{physical: ints, unsigned: true}, statistics{signed: of(int32(-1), int32(5))}, "= 1,> 9", ""},
+		"old signed":   {"INTEGER", order{physical: ints}, statistics{signed: of(int32(-1), int32(5))}, "< 0,>= 5", "> 5"},
+		"nanoseconds":  {zoned, order{physical: longs, shift: -3}, statistics{bounds: of(int64(-1500), int64(1500))}, "= -2,= 1", "> 2"},
+		"no bounds":    {"INTEGER", order{physical: ints}, statistics{}, "= 1", ""},
+	} {
+		c.order.flat, c.order.family = true, familyOf(c.typ)
+		f, g := &Footer{leaves: []leaf{{"c", c.order}}}, &decodedGroup{rows: 9, chunks: []chunk{{statistics: c.statistics}}}
+		for want, tests := range map[bool]string{true: c.kept, false: c.dropped} {
+			for test := range strings.SplitSeq(tests, ",") {
+				operator, value, ok := strings.Cut(test, " ")
+				if ok && f.mayMatch(g, &pb.Condition{Operator: operator, Column: &pb.Column{Name: "C", Type: c.typ}, Value: value}) != want {
+					t.Errorf("%s: for %s, a match is possible: %t", name, test, !want)
+				}
+			}
+		}
+	}
+}
+
+// DuckDB reads the same from an excerpt of a file's last column, and of all its columns, as from the file.
+func TestFilesOfOtherWriters(t *testing.T) {
+	if longtest.Skip(t); !duckdb.Built {
+		t.Skip(duckdb.ErrNotBuilt)
+	}
+	paths, _ := filepath.Glob(filepath.Join(corpus.Path(t, "parquet"), "*.parquet"))
+	db, err := duckdb.Open()
+	check(t, err)
+	defer db.Close()
+	batch, compared := (&Disk{Parent: t.TempDir()}).Folder().Batch(), 0
+	for _, path := range paths {
+		columns, err := db.Describe(t.Context(), "FROM "+duckdb.QuoteString(path))
+		if err != nil || strings.Contains(path, "large_string_map") { // it unpacks to 4 GB
+			continue
+		}
+		content, err := os.ReadFile(path)
+		check(t, err)
+		last := columns[len(columns)-1].GetName()
+		for list, selection := range map[string]*pb.Selection{"*": nil, duckdb.QuoteName(last): {Columns: []string{last}}} {
+			read := func(path string) ([][]string, error) {
+				return db.Rows(t.Context(), fmt.Sprintf("SELECT whole::VARCHAR FROM (SELECT %s FROM %s) whole", list, duckdb.QuoteString(path)))
+			}
+			want, err := read(path)
+			if err != nil {
+				continue
+			}
+			parts, err := batch.Fetch(t.Context(), serve(content).rows(0, 0), Request{Selection: selection})
+			var got [][]string
+			for _, part := range parts {
+				excerpt, _ := part.Path()
+				rows, failed := read(excerpt)
+				got, err = append(got, rows...), errors.Join(err, failed)
+			}
+			if compared++; err != nil || !slices.EqualFunc(got, want, slices.Equal) {
+				t.Errorf("%s of %s: the rows differ: %v", list, path, err)
+			}
+		}
+	}
+	if t.Log(compared, "comparisons"); compared == 0 {
+		t.Error("there are no files")
+	}
+}

@@ -1,0 +1,67 @@
+//go:build cgo
+
+package sql
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+)
+
+func TestRemoteParquet(t *testing.T) {
+	const url = "s3://b/a.parquet"
+	path := filepath.Join(t.TempDir(), "a.parquet")
+	writeParquet(t, path, "SELECT range AS a, 2 * range AS b FROM range(5000)")
+	content, _ := os.ReadFile(path)
+	part := processor.Part{Name: url, Whole: true, ToRow: 5000, Check: func() error { return nil }, Object: func() (processor.Object, error) {
+		return processor.Object{URL: url, Size: int64(len(content)), Copy: func(_ context.Context, offset, length int64, to io.Writer) error {
+			_, err := to.Write(content[offset:][:length])
+			return err
+		}}, nil
+	}}
+	served, err := roots.Open([]string{t.TempDir()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	temp := t.TempDir()
+	engine, fallbacks := NewEngine(Options{TempDir: temp, Roots: served}), int64(0)
+	t.Cleanup(func() { engine.Close() })
+	run := func(query string, selected []string, parts ...processor.Part) ([]string, error) {
+		step, a, out := engine.Step(&pb.SqlStep{Query: query, Selections: []*pb.Selection{{Table: "batch", Columns: selected}}}, nil), newAttempt(t), &collector{}
+		t.Cleanup(func() { step.Close() })
+		a.JobID, a.Count = query, func(_ string, n int64) { fallbacks += n }
+		err := step.Run(t.Context(), &a.Attempt, parquetInput(columns("a BIGINT", "b BIGINT"), parts...), out)
+		return out.rows, err
+	}
+
+	rows, err := run("SELECT count(*) FROM batch", nil, rowsOf(part, 4990, 5000), part, rowsOf(part, 0, 1))
+	if wantRows(t, rows, err, "5011"); fallbacks != 0 {
+		t.Error("a count has needed a column")
+	}
+	kept, _ := filepath.Glob(filepath.Join(temp, "*", "*.parquet"))
+	if len(kept) != 1 {
+		t.Fatalf("the step keeps %q", kept)
+	}
+	if _, err := run("SELECT count(*) FROM "+duckdb.QuoteString(kept[0]), nil, part); !strings.Contains(fmt.Sprint(err), "Permission") {
+		t.Errorf("reading another job's excerpt gives %v", err)
+	}
+
+	rows, err = run("SELECT sum(a + b) FROM batch", []string{"a"}, part)
+	if wantRows(t, rows, err, "37492500"); fallbacks != 1 {
+		t.Errorf("a missing column is counted %d times", fallbacks)
+	}
+
+	clear(content[100:2000])
+	if _, err := run("SELECT sum(a) FROM batch", []string{"a"}, part); !strings.Contains(fmt.Sprint(err), url) || fallbacks != 1 {
+		t.Errorf("a damaged page gives %v", err)
+	}
+}

@@ -1,0 +1,258 @@
+package combos
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+// bucketSize returns full in `make buckets`, and otherwise usual.
+func bucketSize(usual, full int) int {
+	if os.Getenv("BUCKET_TESTS") == "full" {
+		return full
+	}
+	return usual
+}
+
+// The random jobs over Parquet give the same answers from a bucket.
+func TestRandomJobsOverParquetInABucket(t *testing.T) {
+	longtest.Skip(t)
+	serveDisk(t)
+	c, f := newChecker(t, newMill(t)), &finds{T: t, dir: t.TempDir(), seeds: map[string][]uint64{}}
+	c.remote = true
+	for seed, left := *firstSeed, cmp.Or(*manySeeds, bucketSize(10, 300)); left > 0; seed++ {
+		if job, _ := newJob(seed); job.Dialect.Format == "parquet" {
+			f.try(c, seed)
+			left--
+		}
+	}
+	f.tell()
+}
+
+// lake is a folder of Parquet files, which jobs read through a proxy, and DuckDB from the disk.
+type lake struct {
+	*testing.T
+	proxy  *storetest.Proxy
+	oracle *oracle
+	run    runner
+	// The next job reads these files, also as the table `other`, and has this batch.
+	files string
+	batch map[string]int
+}
+
+func newLake(t *testing.T) *lake {
+	longtest.Skip(t)
+	c, web := newChecker(t, newMill(t)), storetest.NewProxy(t, diskURL())
+	l := &lake{T: t, proxy: web, oracle: &oracle{c.db, t.Context(), t.TempDir()}, run: c.run}
+	l.value("SET TimeZone = 'Asia/Kolkata'")
+	return l
+}
+
+// upload copies the files to a bucket, from which jobs then read them.
+func (l *lake) upload(scheme string) {
+	b := storetest.NewBucket(l.T, scheme)
+	b.Setenv()
+	paths, _ := filepath.Glob(filepath.Join(l.oracle.dir, "*"))
+	for _, path := range paths {
+		b.PutFile(filepath.Base(path), path)
+	}
+	l.proxy, l.files = b.Proxy, b.URL("*.parquet")
+}
+
+var isRead = storetest.Is(storetest.Read)
+
+// value returns the first value of DuckDB's answer. $ is the folder.
+func (l *lake) value(format string, args ...any) string {
+	l.Helper()
+	rows, err := l.oracle.db.Rows(l.Context(), strings.ReplaceAll(fmt.Sprintf(format, args...), "$", l.oracle.dir))
+	if err != nil {
+		l.Fatal(err)
+	}
+	if len(rows) == 0 {
+		return ""
+	}
+	return rows[0][0]
+}
+
+// load gives DuckDB the tables of the jobs. They are copies, so that no statistics of Parquet affect its answers.
+func (l *lake) load(columns string) {
+	l.value("CREATE OR REPLACE TABLE input AS SELECT %s FROM read_parquet('$/*.parquet', union_by_name = true)", columns)
+	l.value("CREATE OR REPLACE VIEW other AS FROM input")
+}
+
+// chunkBytes returns the size of the chunks that pass a condition.
+func (l *lake) chunkBytes(condition string) int64 {
+	n, _ := strconv.ParseInt(l.value("SELECT sum(total_compressed_size)::BIGINT FROM parquet_metadata('$/*.parquet') WHERE %s", condition), 10, 64)
+	return n
+}
+
+// compare runs a query whose answer is one number, and returns the job's requests and their bytes.
+func (l *lake) compare(query string) (requests, bytes int64) {
+	l.Helper()
+	query = "SELECT coalesce(#1, 0)::VARCHAR AS line FROM (" + query + ")"
+	job := map[string]any{
+		"source": map[string]any{"files": []string{l.files}}, "tables": map[string]string{"other": l.files}, "time_zone": "Asia/Kolkata",
+		"stages": sql(query, Keeps).Stages, "retries": 0, "sink": map[string]string{"format": "lines"},
+	}
+	if l.batch != nil {
+		job["batch"] = l.batch
+	}
+	file, _ := json.Marshal(job)
+	out, err := l.run(l.Context(), 2, file)
+	if err != nil {
+		l.Fatalf("%s: %v", file, err)
+	}
+	if got, want := strings.Trim(fmt.Sprintf("%s", out.parts), "[ \n]"), l.value("%s", query); got != want {
+		l.Errorf("%s with the batch %v: got %s, want %s", query, l.batch, got, want)
+	}
+	defer l.proxy.Reset()
+	return int64(len(l.proxy.Requests(storetest.Read))), l.proxy.Bytes()
+}
+
+func TestRequestsForParquetInABucket(t *testing.T) {
+	const files, groups, atOnce = 4, 8, 16
+	l, rows, columns := newLake(t), bucketSize(6144, 32768), ""
+	for c := 1; c < 30; c++ {
+		columns += fmt.Sprintf(", hash(c0, %d) AS c%[1]d", c)
+	}
+	for f := range files {
+		l.value("COPY (SELECT c0 %s FROM range(%d, %d) r(c0)) TO '$/%d.parquet' (ROW_GROUP_SIZE %d, COMPRESSION uncompressed, DICTIONARY_SIZE_LIMIT 0)",
+			columns, f*groups*rows, (f+1)*groups*rows, f, rows)
+	}
+	l.load("c0, c10, c20")
+	l.upload("s3")
+	wanted := l.chunkBytes("column_id IN (0, 10, 20)")
+
+	// After the footers, no answer comes until enough requests wait.
+	var reads atomic.Int64
+	l.proxy.Gather(atOnce, func(r storetest.Request) bool { return isRead(r) && reads.Add(1) > files })
+	const query = "SELECT sum(hash(c0, c10, c20)) FROM input"
+	requests, bytes := l.compare(query)
+	if t.Logf("3 of 30 columns: %d requests, %d bytes for %d", requests, bytes, wanted); requests > files*(3*groups+3) || bytes > wanted*11/10 {
+		t.Error("that is too much")
+	}
+
+	oneGroup := wanted / files / groups
+	for _, c := range []struct {
+		query string
+		batch map[string]int
+		most  int64
+	}{
+		{fmt.Sprintf("%s WHERE c0 BETWEEN %d AND %d", query, 13*rows, 14*rows-1), nil, 2 * oneGroup},
+		{query + " WHERE c0 < 0", nil, 0},
+		{"SELECT count(*) FROM input", map[string]int{"batches": 13}, 0},
+		{query, map[string]int{"batches": 13}, wanted * 3 / 2},
+		{"SELECT sum(hash(a.c10, b.c20)) FROM input a JOIN other b USING (c0) WHERE a.c0 < 100", map[string]int{"batches": 8}, 2 * oneGroup},
+		{"SELECT sum(hash(a.c10, b.c20)) FROM input a JOIN other b USING (c0)", map[string]int{"partitions": 3}, wanted * 3 / 2},
+	} {
+		l.batch = c.batch
+		requests, bytes := l.compare(c.query)
+		if t.Logf("%s %v: %d requests, %d bytes", c.query, c.batch, requests, bytes); bytes > c.most {
+			t.Errorf("that is more than %d", c.most)
+		}
+	}
+}
+
+// Each request of a query is cut in turn, on a web server. The file has a dictionary with a Bloom filter, and nested columns.
+func TestCutRequestsForParquetInABucket(t *testing.T) {
+	l := newLake(t)
+	path := filepath.Join(l.oracle.dir, "a.parquet")
+	l.files = l.proxy.Endpoint + path
+	for _, codec := range []string{"uncompressed", "zstd"} {
+		l.value(`COPY (SELECT n, 'k' || n %% 7 AS word, sha256(n::VARCHAR) AS gap, {a: [n, NULL], m: MAP {n: hash(n)}} AS nested, sha256(gap) AS rest
+			FROM range(%d) r(n)) TO '$/a.parquet' (ROW_GROUP_SIZE 2048, COMPRESSION %s)`, 2048*bucketSize(2, 10), codec)
+		l.load("*")
+		for cut := int64(1); ; cut++ {
+			var reads atomic.Int64
+			l.proxy.Once(func(r storetest.Request) bool { return isRead(r) && reads.Add(1) == cut }, storetest.Fault{Cut: true, After: 1000})
+			if err := os.Chtimes(path, time.Time{}, time.Unix(1e9+cut, 0)); err != nil { // a new version has no cached footer
+				t.Fatal(err)
+			}
+			if requests, _ := l.compare("SELECT sum(hash(n, nested)) FROM input WHERE word = 'k3'"); requests < cut {
+				if t.Logf("%s: %d requests were cut", codec, requests); requests < 5 {
+					t.Error("the file needs too few")
+				}
+				break
+			}
+		}
+	}
+}
+
+// boundedColumns rise with v, which runs from -12 to 11, and has three values in each row group. A second
+// expression is for the second file, whose names are in upper case.
+var boundedColumns = [][]string{
+	{"v::TINYINT", "v * 1000000000000"},
+	{"(2147483648 + v - 1)::UINTEGER"},
+	{"(9223372036854775808 + v - 1)::UBIGINT"},
+	{"(v / 4)::DECIMAL(4,2)", "(v / 4)::DECIMAL(12,3)"},
+	{"(v * 1e20)::DECIMAL(30,2)"},
+	{"(v / 10)::FLOAT"},
+	{"if(v % 7 = 1, 'NaN'::DOUBLE, -v / 10)"},
+	{"v::INTEGER", "v / 3"},
+	{"if(v BETWEEN -7 AND -3 OR v = 7, NULL, v)"},
+	{"if(v = 11, 'infinity', DATE '1970-01-01' + v::INTEGER)"},
+	{"DATE '1970-01-01' + v::INTEGER", "make_timestamp(v * 3600000000)"},
+	{"make_timestamp(v * 1000)::TIMESTAMP_MS"},
+	{"make_timestamp_ns(v * 400)"},
+	{"make_timestamptz(v * 3600000000)"},
+	{"chr((97 + v * 4)::INTEGER) || 'é'"},
+	{"repeat('x', 254) || (v + 112)"},
+	{"v", "v::VARCHAR"},
+	{"v > 1"},
+	{"{x: v}"},
+}
+
+// Random conditions lose no row to the statistics of row groups.
+func TestPruningOfParquetInABucket(t *testing.T) {
+	const rows = 4 * 2048 // of a file
+	l, r := newLake(t), rand.New(rand.NewPCG(*firstSeed, 0))
+	for f, prefix := range []string{"c", "C"} {
+		list := "n, sha256(n::VARCHAR) AS payload"
+		for c, ways := range boundedColumns {
+			list += fmt.Sprintf(", %s AS %s%d", ways[f%len(ways)], prefix, c)
+		}
+		l.value("COPY (SELECT %s FROM (SELECT n, n * 3 // 2048 - 12 AS v FROM range(%d, %d) r(n))) TO '$/%d.parquet' (ROW_GROUP_SIZE 2048)", list, f*rows, (f+1)*rows, f)
+	}
+	l.load("*")
+	l.upload("gs")
+	test := func(c int) string {
+		name := fmt.Sprint("c", c%len(boundedColumns))
+		value := func() string {
+			return duckdb.QuoteString(l.value("SELECT coalesce(%s::VARCHAR, '0') FROM input WHERE n = %d", name, r.IntN(2*rows)))
+		}
+		comparison := pick(r, " = ", " < ", " <= ", " > ", " >= ") + value()
+		return name + pick(r, comparison, comparison, comparison, comparison, " IN ("+value()+", "+value()+")", " BETWEEN "+value()+" AND "+value(),
+			pick(r, " IS NULL", " IS NOT NULL", " <> "+value(), " IS DISTINCT FROM "+value()),
+			pick(r, "::VARCHAR COLLATE nocase"+comparison, "::VARCHAR LIKE "+value()+"[:1] || '%'"))
+	}
+	queries, pruned, all := cmp.Or(*manySeeds, bucketSize(len(boundedColumns), 600)), 0, l.chunkBytes("column_id = 1")
+	for c := range queries {
+		condition := func() string {
+			return test(c) + pick(r, "", "", "", " OR "+test(c), pick(r, " AND ", " OR ")+test(r.Int()))
+		}
+		l.batch = pick(r, nil, nil, map[string]int{"batches": 5}, map[string]int{"partitions": 2})
+		from := pick(r, "input WHERE %[1]s", "input WHERE %[1]s", "input WHERE %[1]s", "input WHERE NOT (%[1]s)",
+			"(FROM input WHERE %s UNION ALL FROM input WHERE %s)",
+			"input WHERE (%s) AND n NOT IN (SELECT n + 3000 FROM other WHERE %s)",
+			"(FROM input QUALIFY row_number() OVER (ORDER BY n) %% 5 = 0) WHERE %[1]s",
+			"(SELECT n FROM input WHERE %s) LEFT JOIN input USING (n) WHERE %s")
+		if _, bytes := l.compare("SELECT sum(hash(payload)) FROM " + fmt.Sprintf(from, condition(), condition())); bytes < all*3/4 {
+			pruned++
+		}
+	}
+	if t.Logf("%d of %d queries have left out row groups", pruned, queries); pruned < queries/5 {
+		t.Error("that is too few")
+	}
+}

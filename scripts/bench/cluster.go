@@ -40,6 +40,7 @@ var measurements = []measurement{
 	{"failover", "the same, and a standby takes over from a killed leader (wanted: a complete result, no task run twice, no gap over 2 s)", (*bench).failover},
 	{"slow", "jobs on four workers of which one is ten times slower, against three healthy ones (wanted: at most 1.25 times their time, at most 5 % started twice)", (*bench).slow},
 	{"bad", "4,000,000 records of which 5 break a query or a function, against the same job without bad records", (*bench).bad},
+	{"buckets", "queries over objects in MinIO, with 20 ms per request, against DuckDB with httpfs and as many threads (wanted: half its time)", (*bench).buckets},
 	{"live", "the latency from producing a Kafka message to reading its result", (*bench).live},
 	{"standby", "the CPU use of an idle standby (wanted: under 1 % of a core)", (*bench).standby},
 }

@@ -12,6 +12,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/millrace/millrace/internal/location"
 )
 
 // comparison is a benchmark in which Millrace and other programs do the same task.
@@ -50,7 +52,7 @@ func (b *bench) compare(c comparison) error {
 			if err := os.RemoveAll(b.resultFile()); err != nil {
 				return err
 			}
-			run, err := measure(p.command(b, filepath.Join(folder, "*")))
+			run, err := measure(p.command(b, location.Join(folder, "*")))
 			switch {
 			case err != nil:
 			case turn > 0:

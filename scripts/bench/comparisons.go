@@ -96,8 +96,13 @@ func (q query) millrace(b *bench, files string) *exec.Cmd {
 	return cmd
 }
 
+// over returns the query as DuckDB runs it over some files.
+func (q query) over(files string) string {
+	return strings.Replace(q.sql, "FROM input", fmt.Sprintf("FROM read_%s('%s')", q.reader, files), 1)
+}
+
 func (q query) duckdb(b *bench, files string) *exec.Cmd {
-	sql := strings.Replace(q.sql, "FROM input", fmt.Sprintf("FROM read_%s('%s')", q.reader, files), 1)
+	sql := q.over(files)
 	if q.parquet {
 		sql = fmt.Sprintf("COPY (%s) TO '%s'", sql, b.resultFile())
 	}

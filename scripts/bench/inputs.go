@@ -163,12 +163,15 @@ func (b *bench) jsonLines() (string, error) {
 }
 
 func (b *bench) jsonFiles() (string, error) {
-	return b.randomFiles("smalljson", b.scaled(smallFiles), "jsonl", func(w *bufio.Writer, r *rand.Rand) {
-		for range 32 {
-			fmt.Fprintf(w, `{"id":%d,"kind":%q,"user":"u%d","value":%d.%02d}`+"\n",
-				r.Uint32(), kinds[r.IntN(len(kinds))], r.IntN(10_000), r.IntN(1000), r.IntN(100))
-		}
-	})
+	return b.randomFiles("smalljson", b.scaled(smallFiles), "jsonl", smallJSON)
+}
+
+// smallJSON writes 2 KB of JSON lines.
+func smallJSON(w *bufio.Writer, r *rand.Rand) {
+	for range 32 {
+		fmt.Fprintf(w, `{"id":%d,"kind":%q,"user":"u%d","value":%d.%02d}`+"\n",
+			r.Uint32(), kinds[r.IntN(len(kinds))], r.IntN(10_000), r.IntN(1000), r.IntN(100))
+	}
 }
 
 // textFiles generates files of words. As in natural language, a few words are frequent and most are

@@ -80,15 +80,27 @@ type Server struct {
 func NewServer(t testing.TB, scheme string) *Server {
 	t.Helper()
 	longtest.Skip(t)
-	s := &Server{emulator: emulators[scheme], scheme: scheme}
-	var err error
-	if s.path, err = find(s.program); err != nil {
-		t.Skipf("SKIPPED: there is no %s: run scripts/servers", s.program)
-	}
-	if err := s.begin(); err != nil {
-		t.Fatalf("start %s: %v", s.program, err)
+	s, err := StartServer(scheme)
+	if errors.Is(err, errNotInstalled) {
+		t.Skip("SKIPPED:", err)
+	} else if err != nil {
+		t.Fatal(err)
 	}
 	return s
+}
+
+var errNotInstalled = errors.New("run scripts/servers")
+
+// StartServer starts an emulator outside a test.
+func StartServer(scheme string) (s *Server, err error) {
+	s = &Server{emulator: emulators[scheme], scheme: scheme}
+	if s.path, err = find(s.program); err != nil {
+		return nil, fmt.Errorf("there is no %s: %w", s.program, errNotInstalled)
+	}
+	if err := s.begin(); err != nil {
+		return nil, fmt.Errorf("start %s: %w", s.program, err)
+	}
+	return s, nil
 }
 
 // URL returns the bucket's URL.

@@ -17,7 +17,7 @@ import (
 // duckDBVersion is the version of the linked library. An extension loads only into its own version.
 const duckDBVersion = "1.5.5"
 
-// Load returns the statement that loads the extension tpch or tpcds from its Python package.
+// Load returns the statement that loads an extension, such as tpch, from its Python package.
 func Load(name string) (string, error) {
 	folder, err := exec.Command("python3", "-c", fmt.Sprintf("import duckdb_extension_%s as e; print(e.__path__[0])", name)).Output()
 	if err != nil {

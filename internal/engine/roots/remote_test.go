@@ -1,0 +1,56 @@
+package roots
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/bucket"
+)
+
+// A forged plan or commit list can hold any key, so each call must refuse it without a request.
+func TestEveryRequestIsConfined(t *testing.T) {
+	r, err := Open([]string{"gs://b/data/?endpoint=http://127.0.0.1:1"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	r.HideStore("gs://b/data/store?endpoint=http://elsewhere")
+	b, own, err := r.WritableBucket("gs://b/data/store2")
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx := t.Context()
+	list := func(prefix string) error {
+		for _, err := range b.List(ctx, prefix, "", false) {
+			return err
+		}
+		return nil
+	}
+	for _, key := range []string{"", "data2/x", "data/../x", `data/a\..\..\x`, "data/store/x", "data//store/x", `data/store.\x`} {
+		o := bucket.Object{Key: key}
+		_, statErr := b.Stat(ctx, key)
+		_, readErr := b.Read(ctx, o, 0, -1)
+		for i, err := range []error{
+			statErr, readErr, list(key), list("data"), b.Create(ctx, key, strings.NewReader("")),
+			b.Copy(ctx, o, own), b.Copy(ctx, bucket.Object{Key: own}, key), b.Delete(ctx, own, key),
+		} {
+			if !errors.As(err, new(*Outside)) {
+				t.Errorf("%q, call %d: %v", key, i, err)
+			}
+		}
+	}
+}
+
+func TestInvalidURLRoots(t *testing.T) {
+	for given, want := range map[string]string{
+		"gs://b gs://b/a:ro":       "inside the writable root",
+		"s3://b/*":                 "not a pattern",
+		"s3://b/a:ro?region=local": "comes last",
+		"s3://id:SECRET@b":         "credentials",
+		"s3://b?key=SECRET":        "endpoint",
+	} {
+		if _, err := Open(strings.Fields(given)); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "SECRET") {
+			t.Errorf("%s: %v, want %q", given, err, want)
+		}
+	}
+}

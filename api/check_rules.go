@@ -22,6 +22,7 @@ func (c *checker) rules(spec *pb.JobSpec) {
 	c.sortedStages(spec)
 	c.urls(spec)
 	c.streaming(spec)
+	c.postgres(spec)
 	c.rate(spec)
 	c.stageLabels(spec)
 	if limit := spec.GetLimits().GetMaxBad(); limit != "" {
@@ -264,9 +265,6 @@ func (c *checker) streaming(spec *pb.JobSpec) {
 	c.exclusive("keep one", presence{"sink.files", to.GetFiles() != nil}, presence{"sink.kafka", to.GetKafka() != nil}, presence{"sink.postgres", to.GetPostgres() != nil}, presence{"sink.webhook", to.GetWebhook() != nil})
 	c.topics("source.kafka", s.GetKafka(), MaxTopics)
 	c.topics("sink.kafka", to.GetKafka(), 1)
-	if p := to.GetPostgres(); p != nil && (p.GetUrl() == "" || p.GetTable() == "") {
-		c.add("sink.postgres", "lacks its url or its table", "url: postgres://user@host/database, and table: name")
-	}
 	if w := to.GetWebhook(); w != nil && !strings.HasPrefix(w.GetUrl(), "http://") && !strings.HasPrefix(w.GetUrl(), "https://") {
 		c.add("sink.webhook.url", "is "+quoted(w.GetUrl()), "http:// or https://")
 	}
@@ -286,7 +284,7 @@ func (c *checker) streaming(spec *pb.JobSpec) {
 		}
 		return
 	}
-	for _, field := range []presence{{"source.kafka", s.GetKafka() != nil}, {"sink.kafka", to.GetKafka() != nil}, {"sink.postgres", to.GetPostgres() != nil}, {"sink.webhook", to.GetWebhook() != nil}} {
+	for _, field := range []presence{{"source.kafka", s.GetKafka() != nil}, {"sink.kafka", to.GetKafka() != nil}, {"sink.webhook", to.GetWebhook() != nil}} {
 		if field.set {
 			c.add(field.field, "needs a job that follows its input", "add follow: {} (--follow)")
 		}

@@ -145,7 +145,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Kafka.mechanism":               {0, MaxKeyBytes, 0},
 		"millrace.v1.Kafka.key":                     {0, MaxKeyBytes, 0},
 		"millrace.v1.PostgresSink.url":              {1, MaxPathBytes, 0},
-		"millrace.v1.PostgresSink.table":            {1, MaxKeyBytes, 0},
+		"millrace.v1.PostgresSink.table":            {0, MaxKeyBytes, 0},
 		"millrace.v1.PostgresSink.key":              {0, MaxOutputColumns, MaxKeyBytes},
 		"millrace.v1.Follow.since":                  {0, 40, 0},
 		"millrace.v1.Follow.until":                  {0, 40, 0},

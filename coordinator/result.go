@@ -154,7 +154,10 @@ func (l *leader) readable(sj *state.Job) error {
 	switch {
 	case sj.PlanOnly:
 		return api.Errorf(api.Conflict, "job %s was only planned: it has no result", l.names.name(sj.ID))
-	case wire.HasFiles(sj.Spec):
+	case wire.HasCommit(sj.Spec):
+		if table := wire.Spec(sj.Spec).GetSink().GetPostgres(); table != nil {
+			return api.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.names.name(sj.ID), api.TableName(table))
+		}
 		return api.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(sj.ID), wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder())
 	}
 	return nil

@@ -55,7 +55,7 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 // retry has the ledger reopen a job. Asking again while the retry runs changes nothing.
 func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 	var spec []byte
-	if sj.Phase == state.PhaseDone && wire.HasFiles(sj.Spec) {
+	if sj.Phase == state.PhaseDone && wire.HasCommit(sj.Spec) {
 		spec = wire.RetrySpec(sj.Spec, sj.Again+1, sj.Retriable() && sj.Combines())
 	}
 	switch a := l.step(ledger.JobRetried{Job: sj.ID, Spec: spec}); {
@@ -70,6 +70,9 @@ func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 	response := &pb.RetryJobResponse{Job: view}
 	if sj.Before != nil {
 		response.Folder = wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder()
+		if table := wire.Spec(sj.Spec).GetSink().GetPostgres(); table != nil {
+			response.Folder = api.TableName(table)
+		}
 		response.Whole = response.GetFolder() != "" && sj.Combines()
 		for _, g := range sj.Before.Stages {
 			response.Records += g.AsideSum.GetRecordsSkipped()
@@ -80,7 +83,7 @@ func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 
 // keepsFiles says whether an ended job has uncommitted output files that a retry needs.
 func keepsFiles(sj *state.Job) bool {
-	return sj != nil && sj.Resumable && sj.SourceBatches() > 0 && wire.HasFiles(sj.Spec)
+	return sj != nil && sj.Resumable && sj.SourceBatches() > 0 && wire.HasCommit(sj.Spec)
 }
 
 // release informs a worker that a job has ended, if the worker holds data for it.

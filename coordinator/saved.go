@@ -82,7 +82,7 @@ func reopen(s *state.State, j *state.Job, now plan.Time) error {
 	case !j.CanReopen(): // only its result is still to be read, so it must not expire
 		j.Rested, j.Ended = j.Rested+now.Sub(j.Ended), now
 		return nil
-	case j.Phase == state.PhaseDone && wire.HasFiles(j.Spec):
+	case j.Phase == state.PhaseDone && wire.HasCommit(j.Spec):
 		f.Spec = wire.RetrySpec(j.Spec, j.Again+1, j.Combines())
 		return s.Apply(f)
 	}

@@ -1843,7 +1843,7 @@ func (x *CommandOptions) GetEnv() map[string]string {
 	return nil
 }
 
-// Where results go. Only streams can use kafka, postgres and webhook.
+// Where results go. Only streams can use kafka and webhook.
 type Sink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Files in a folder.

@@ -92,10 +92,15 @@ func unmarshal[M any, P interface {
 // retried matches the suffix of a retry's output folder.
 var retried = regexp.MustCompile(`-retry-[0-9]+$`)
 
-// RetrySpec returns the encoded spec for the nth retry of a done job, which never overwrites anything. If the job
+// RetrySpec returns the encoded spec for the nth retry of a done job, which never overwrites files. If the job
 // appends, and the retry writes only the missing records, they are appended too. Other files go to FOLDER-retry-n.
+// Rows are added to a table. If they are the whole result, the table needs a key or overwrite, or must be empty.
 func RetrySpec(spec []byte, n int, whole bool) []byte {
 	again := Spec(spec)
+	if table := again.GetSink().GetPostgres(); table != nil {
+		table.Append, table.Overwrite = !whole, whole && table.GetOverwrite()
+		return plan.Marshal(again)
+	}
 	files := again.GetSink().GetFiles()
 	if files.GetAppend() && !whole {
 		return spec
@@ -115,16 +120,18 @@ func RetrySpec(spec []byte, n int, whole bool) []byte {
 // Fields that are read without decoding the spec, because views are frequent and specs may be
 // large.
 const (
-	nameField      = 1 // JobSpec.name
-	sinkField      = 4 // JobSpec.sink
-	sinkFilesField = 1 // Sink.files
+	nameField         = 1 // JobSpec.name
+	sinkField         = 4 // JobSpec.sink
+	sinkFilesField    = 1 // Sink.files
+	sinkPostgresField = 4 // Sink.postgres
 )
 
-// HasFiles reports whether an encoded spec has a file sink.
-func HasFiles(spec []byte) bool {
+// HasCommit reports whether an encoded spec writes to a folder or a table.
+func HasCommit(spec []byte) bool {
 	sink, _ := raw.Field(spec, sinkField)
 	_, files := raw.Field(sink, sinkFilesField)
-	return files
+	_, table := raw.Field(sink, sinkPostgresField)
+	return files || table
 }
 
 // Settings extracts the ledger's settings from a spec.

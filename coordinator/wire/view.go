@@ -46,7 +46,7 @@ func Job(v why.Job, id string) *pb.Job {
 		Notes:     notes(v),
 		User:      v.Settings.User,
 		Retriable: v.CanReopen(),
-		Kept:      !v.Settings.Once && !v.PlanOnly && !HasFiles(v.Spec),
+		Kept:      !v.Settings.Once && !v.PlanOnly && !HasCommit(v.Spec),
 
 		DeadLettersDropped: v.LettersDropped(),
 	}

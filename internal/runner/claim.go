@@ -8,11 +8,14 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/url"
 	"os"
+	"strings"
 	"syscall"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/store"
 	framing "github.com/millrace/millrace/internal/store/output"
@@ -26,7 +29,7 @@ type claim struct {
 	Spec   string // the hash of the job's spec, without its code
 	Job    string // the job's ID; empty until the job is submitted, and for a stream
 	Stream bool   // the job is a stream, whose checkpoint no other job may remove
-	Output string // the absolute path of the job's output folder, if it has one
+	Output string // the absolute path of the job's output folder, or its tableURL
 	// Host and Process identify the process that runs the job. Process is 0 after a clean exit.
 	Host    string
 	Process int
@@ -50,6 +53,7 @@ func (r *run) makeClaim(ctx context.Context, all store.Store, folder, key string
 	if files := r.spec.GetSink().GetFiles(); files != nil && err == nil {
 		c.Output, err = location.Abs(location.Clean(files.GetFolder()))
 	}
+	c.Output = cmp.Or(c.Output, tableURL(r.spec))
 	held := c.Output
 	if key != "" || sharesOutput(r.spec) {
 		held = folder
@@ -185,17 +189,34 @@ func (c *claim) removeJob(ctx context.Context) error {
 	return c.delete(ctx)
 }
 
-// discardOutput deletes a job's uncommitted files in an output folder. Both names may be empty.
+// discardOutput deletes a job's uncommitted output in a folder or at a tableURL. Both names may be empty.
 func discardOutput(job, folder string) error {
 	if job == "" || folder == "" {
 		return nil
 	}
 	spec := &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}
-	return sink.In(nil, &pb.JobContext{JobId: job, Spec: spec}).Discard(context.Background())
+	if api.IsPostgres(folder) {
+		spec.Sink = &pb.Sink{Postgres: &pb.PostgresSink{Url: folder}}
+	}
+	return target.Of(nil, nil, &pb.JobContext{JobId: job, Spec: spec}).Discard(context.Background())
 }
 
-// sharesOutput reports whether other jobs may write to the job's output folder, too.
+// tableURL returns the database and the table of a job that ends as one text; "" if it writes no table.
+func tableURL(spec *pb.JobSpec) string {
+	to := spec.GetSink().GetPostgres()
+	if to == nil || spec.GetFollow() != nil {
+		return ""
+	}
+	to = api.ResolvePostgres(to)
+	database, query, _ := strings.Cut(to.GetUrl(), "?")
+	return database + "?" + strings.TrimPrefix(query+"&table=", "&") + strings.ReplaceAll(url.QueryEscape(to.GetTable()), "+", "%20")
+}
+
+// sharesOutput reports whether other jobs may write to the job's output folder or table, too.
 func sharesOutput(spec *pb.JobSpec) bool {
+	if table := spec.GetSink().GetPostgres(); table != nil {
+		return table.GetAppend() || len(api.ResolvePostgres(table).GetKey()) > 0
+	}
 	files := spec.GetSink().GetFiles()
 	return files.GetAppend() || files.GetOverwritePartitions()
 }

@@ -70,6 +70,7 @@ func (s *savingRun) prepare(ctx context.Context, config *embedded.Config) error 
 	m := &s.manifest
 	m.Args, m.Version = s.local.Args, s.local.Version
 	m.WorkDir, _ = os.Getwd() // --continue reports a missing folder
+	m.Output = tableURL(s.spec)
 	if files := s.spec.GetSink().GetFiles(); files != nil {
 		m.Output = location.Clean(absolute(m.WorkDir, files.GetFolder()))
 	}

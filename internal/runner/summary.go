@@ -18,6 +18,8 @@ func (r *run) summarize(job *pb.Job) {
 	r.summary.WallTime = durationpb.New(time.Since(r.started))
 	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {
 	case !isDone(job) || r.Explain:
+	case r.spec.GetSink().GetPostgres() != nil:
+		r.summary.Output = &pb.SavedOutput{Path: api.TableName(r.spec.GetSink().GetPostgres()), Bytes: job.GetStats().GetCounters().GetBytesOut()}
 	case folder != "":
 		written := job.GetStats().GetCounters()
 		r.summary.Output = &pb.SavedOutput{Path: folder, Bytes: written.GetBytesOut(), Files: written.GetFilesOut()}

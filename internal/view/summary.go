@@ -25,6 +25,8 @@ func Summary(summary *pb.Summary) string {
 	}
 	if saved := summary.GetOutput(); saved.GetFiles() > 0 {
 		fmt.Fprintf(&b, "wrote %s (%s) to %s\n", Count(saved.GetFiles(), "file", "files"), Size(saved.GetBytes()), Plain(saved.GetPath()))
+	} else if strings.HasPrefix(saved.GetPath(), api.TablePrefix) {
+		fmt.Fprintf(&b, "wrote %s to %s\n", Count(stats.GetCounters().GetRecordsOut(), "row", "rows"), Plain(saved.GetPath()))
 	} else if saved != nil {
 		fmt.Fprintf(&b, "wrote %s to %s\n", Size(saved.GetBytes()), Plain(saved.GetPath()))
 	}
@@ -49,7 +51,7 @@ func RetrySummary(summary *pb.Summary) string {
 	switch {
 	case retry.GetSucceeded() == 0:
 		return text
-	case retry.GetWhole():
+	case retry.GetWhole() && !strings.HasPrefix(retry.GetFolder(), api.TablePrefix):
 		return text + "; the whole result is in " + Plain(retry.GetFolder()) + ": use it in place of the earlier output"
 	case retry.GetFolder() != "":
 		return text + "; their output is in " + Plain(retry.GetFolder())

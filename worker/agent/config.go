@@ -62,7 +62,7 @@ type Config struct {
 	ProgramOutput func(*pb.LogEntry)
 	// Roots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.
 	Roots *roots.Roots
-	// Network holds the addresses that streams may connect to; nil allows all.
+	// Network holds the addresses that jobs may connect to; nil allows all.
 	Network *network.Rules
 	// AllowCommands are the programs that jobs may run.
 	AllowCommands command.Allowed

@@ -56,6 +56,9 @@ func (a *Agent) replay(ctx context.Context, batch *pb.GetBatchResponse, letter *
 	}
 	if job.GetStage().GetOutput() == pb.OutputKind_OUTPUT_KIND_FILES {
 		job.Stage.Output = pb.OutputKind_OUTPUT_KIND_BYTES
+		if job.GetSpec().GetSink().GetPostgres() != nil {
+			job.Stage.Output = pb.OutputKind_OUTPUT_KIND_ARROW
+		}
 	}
 	if calls := job.GetStage().GetCalls(); calls != nil { // the first failed call is the answer
 		calls.MayStop, calls.Retries = false, 0

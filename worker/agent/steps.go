@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/joblog"
@@ -36,7 +37,7 @@ func (a *Agent) makeRunner() {
 	a.processes = pool.New(c.Slots, c.GPUs)
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp,
-		Roots: c.Roots, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
+		Roots: c.Roots, Network: c.Network, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
 		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited,
 	})
 	if !c.Alone { // a lone worker makes its own plans, and no client asks for its logs
@@ -117,7 +118,7 @@ func (a *Agent) makeProcessor(job *pb.JobContext, step *pb.Step) (processor.Step
 	case *pb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil
 	case *pb.Step_Commit:
-		return sink.NewCommit(sink.In(a.config.Roots, job), p.Commit), nil
+		return sink.NewCommit(target.Of(a.config.Roots, a.config.Network, job), p.Commit), nil
 	case *pb.Step_Read:
 		return format.NewReadStep(p.Read), nil
 	case *pb.Step_Pair:
@@ -154,7 +155,7 @@ func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fil
 func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	return planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
-		Warm: a.engine.Warm, Roots: a.config.Roots, Uploads: files,
+		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files,
 		Resumable: a.config.Resumable, Begin: a.beginning, TempDir: a.temp.Path(),
 	}
 }

@@ -23,10 +23,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/engine/uploads"
@@ -71,6 +72,8 @@ type Config struct {
 	Logs *joblog.Writer
 	// ProgramOutput receives the same messages at once. It may be nil.
 	ProgramOutput func(*pb.LogEntry)
+	// Network has the addresses that a job's target may have; all when nil.
+	Network *network.Rules
 	// ReadsEdited accepts input files that have changed since the job was planned, where possible.
 	ReadsEdited bool
 	// Uploads reads the files that clients have uploaded; there are none when nil.
@@ -113,9 +116,12 @@ func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 	err = errors.Join(err, r.Uploads.End(number))
 	discarded := map[uint32]bool{}
 	for _, c := range contexts {
-		if c.GetSpec().GetSink().GetFiles() != nil && !discarded[c.GetRetry()] {
+		if to := target.Of(r.Roots, r.Network, c); to != nil && !discarded[c.GetRetry()] {
 			discarded[c.GetRetry()] = true
-			err = errors.Join(err, sink.In(r.Roots, c).Discard(context.Background()))
+			// A job that never got past planning has usually failed on the same error.
+			if failed := to.Discard(context.Background()); len(contexts) > 1 || c.GetStage() != nil {
+				err = errors.Join(err, failed)
+			}
 		}
 	}
 	return err
@@ -342,7 +348,11 @@ func (r *Runner) output(ctx context.Context, name string, lease *pb.Lease, job *
 	if kind := job.GetStage().GetOutput(); kind != pb.OutputKind_OUTPUT_KIND_FILES {
 		return exchange.Create(ctx, r.Store, name, kind), nil
 	}
-	return sink.In(r.Roots, job).Begin(ctx, r.Worker, path.Base(name), lease.GetSplits())
+	to := target.Of(r.Roots, r.Network, job)
+	if to == nil {
+		return nil, processor.Fatal("the plan writes to a folder or a table, and the job has none")
+	}
+	return to.Begin(ctx, r.Worker, path.Base(name), lease.GetSplits())
 }
 
 // Trial returns an attempt of one slot for a step that only the planner sees. Its first bad record fails it.

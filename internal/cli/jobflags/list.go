@@ -133,9 +133,9 @@ func (f *Flags) stream() {
 }
 
 func (f *Flags) sink() {
-	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/), or to standard output (-)")
-	f.field("overwrite", "sink.files.overwrite", "replace the output file, or everything in the output folder, once the result is complete")
-	f.field("append", "sink.files.append", "add files to the output folder, and delete nothing")
+	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/), to a table (postgres://user@host/db?table=name), or to standard output (-)")
+	f.field("overwrite", "sink.files.overwrite", "replace the output file, or everything in the output folder or table, once the result is complete")
+	f.field("append", "sink.files.append", "add to the output folder or table, and delete nothing")
 	f.field("overwrite-partitions", "sink.files.overwrite_partitions", "with --partition-by, replace only the partitions that the result has rows for")
 	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
 	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file per input file, named with {dir}, {name}, {stem} and {ext}")

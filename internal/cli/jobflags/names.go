@@ -60,6 +60,9 @@ func (f *Flags) translate(faults api.Faults) api.Faults {
 	return translated
 }
 
+// tableFlags has the flags of the fields that resolveTable sets.
+var tableFlags = map[string]string{"sink.postgres.url": "output", "sink.postgres.append": "append", "sink.postgres.overwrite": "overwrite"}
+
 // displayName returns the name that error messages use for a job field, given the field's path. The
 // choices are, in order of preference:
 //   - the flags on the command line that set this field;
@@ -75,6 +78,9 @@ func (f *Flags) displayName(path string) string {
 	}
 	if path == "source.lists" && !f.fromFile {
 		return "the lists after " + listMark
+	}
+	if flag, is := tableFlags[path]; is && f.anyGiven(flag) {
+		return "--" + flag
 	}
 	var exact, related []string
 	fallback, field := path, listIndex.ReplaceAllString(path, "")

@@ -6,6 +6,8 @@ import (
 	"os"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -41,6 +43,8 @@ func isFileName(path string) bool {
 func (f *Flags) resolveOutput(job *Job) error {
 	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
 	switch path := to.GetFolder(); {
+	case api.IsPostgres(path), path == "" && spec.GetSink().GetPostgres() != nil:
+		return resolveTable(spec.GetSink())
 	case !f.anyGiven("output") || path != Stdout && !isFileName(path):
 	case f.anyGiven("output-name"):
 		return errors.New("--output-name writes many files, so --output must be a folder, such as out/")
@@ -58,5 +62,21 @@ func (f *Flags) resolveOutput(job *Job) error {
 			spec.Sink = nil
 		}
 	}
+	return nil
+}
+
+// resolveTable moves --output, --append and --overwrite from a sink's folder to its table.
+func resolveTable(sink *pb.Sink) error {
+	files := sink.GetFiles()
+	if files == nil {
+		return nil
+	}
+	if !proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), Append: files.GetAppend(), Overwrite: files.GetOverwrite()}) {
+		return errors.New("a table has no files: leave out --single, --output-name, --partition-by and --overwrite-partitions")
+	}
+	if files.GetFolder() != "" {
+		sink.Postgres = &pb.PostgresSink{Url: files.GetFolder()}
+	}
+	sink.Files, sink.Postgres.Append, sink.Postgres.Overwrite = nil, files.GetAppend(), files.GetOverwrite()
 	return nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -21,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
 )
@@ -49,6 +51,8 @@ type Deps struct {
 	Warm func()
 	// Roots are the folders whose files may be read and written; all when nil.
 	Roots *roots.Roots
+	// Network has the addresses that may be reached; all when nil.
+	Network *network.Rules
 	// TempDir is the folder for temporary files; the system's when empty.
 	TempDir string
 	// Uploads are the files that the job's client has uploaded.
@@ -87,9 +91,8 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 			p.plan.Notes = append(p.plan.Notes, sentence)
 		}
 	}
-	if p.spec.GetSink().GetFiles() != nil {
-		p.folder = sink.In(deps.Roots, job)
-	}
+	p.target = target.Of(deps.Roots, deps.Network, job)
+	p.folder, _ = p.target.(sink.FileTarget)
 	return p
 }
 
@@ -136,7 +139,8 @@ type planner struct {
 	plan      *pb.Plan
 
 	source  source.Options
-	folder  sink.FileTarget // nil without a file sink
+	target  sink.Target     // nil if the job has no commit
+	folder  sink.FileTarget // the target, if it is a folder
 	queries *sql.Planner    // nil before the first query
 	pins    pins            // the files that queries reads
 	tables  []*pb.Table     // that the job reads; openSQL finds their columns
@@ -256,8 +260,8 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err := p.follow(ctx)
 		return cmp.Or(err, p.unparsed)
 	}
-	if p.folder != nil {
-		if err := p.folder.Check(ctx); err != nil {
+	if p.target != nil {
+		if err := p.target.Check(ctx); err != nil {
 			return err
 		}
 	}
@@ -274,8 +278,8 @@ func (p *planner) make(ctx context.Context) (err error) {
 	if err == nil {
 		err = cmp.Or(p.unparsed, checkRounds(b.stages), b.placeScans(ctx))
 	}
-	if err == nil && p.folder != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
-		p.plan.SinkMarker, err = p.folder.Mark(ctx)
+	if err == nil && p.target != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
+		p.plan.SinkMarker, err = p.target.Mark(ctx)
 	}
 	return err
 }

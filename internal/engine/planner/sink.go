@@ -12,6 +12,9 @@ import (
 
 // sink adds the steps that convert and commit the results, and settles the source's cut.
 func (b *builder) sink(ctx context.Context) error {
+	if b.spec.GetSink().GetPostgres() != nil {
+		return b.tableSink(ctx)
+	}
 	files := b.spec.GetSink().GetFiles()
 	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
 		if err := b.table(ctx, nil); err != nil {
@@ -69,15 +72,40 @@ func (b *builder) sink(ctx context.Context) error {
 		step.PartitionBy, step.Parquet = files.GetPartitionBy(), b.spec.GetSink().GetParquet()
 	}
 	if last := lastOf(b.stages); files != nil {
-		last.Output = pb.OutputKind_OUTPUT_KIND_FILES
-		b.stages = append(b.stages,
-			commit(pb.CommitPhase_COMMIT_PHASE_LIST, pb.OutputKind_OUTPUT_KIND_BYTES, "one batch: the output files are checked and listed"),
-			commit(pb.CommitPhase_COMMIT_PHASE_PLACE, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED, "one batch: the output files are put in place as listed"))
+		b.addCommit()
 	} else if want == pb.Format_FORMAT_ARROW {
 		last.Output, last.Exports = pb.OutputKind_OUTPUT_KIND_ARROW, true
 	}
 	b.settleStages()
 	return nil
+}
+
+// tableSink is sink for a table, which takes records with one schema.
+func (b *builder) tableSink(ctx context.Context) error {
+	if err := b.table(ctx, nil); err != nil {
+		return err
+	}
+	b.leaveCrowdedStage() // each batch costs a connection
+	if b.flow.varies {
+		b.uniteAll()
+	}
+	if len(b.current.GetSteps()) == 0 {
+		if err := b.selectAll(ctx, b.flow.columns); err != nil {
+			return err
+		}
+	}
+	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, pb.Format_FORMAT_ARROW
+	b.addCommit()
+	b.settleStages()
+	return nil
+}
+
+// addCommit makes the last stage write to the job's target, and adds the stages that commit its output.
+func (b *builder) addCommit() {
+	lastOf(b.stages).Output = pb.OutputKind_OUTPUT_KIND_FILES
+	b.stages = append(b.stages,
+		commit(pb.CommitPhase_COMMIT_PHASE_LIST, pb.OutputKind_OUTPUT_KIND_BYTES, "one batch: the output files are checked and listed"),
+		commit(pb.CommitPhase_COMMIT_PHASE_PLACE, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED, "one batch: the output files are put in place as listed"))
 }
 
 // settleStages settles the cuts of the source, and puts the stages into the plan.

@@ -76,7 +76,7 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 	case *pb.RepeatStep:
 		return verifyRepeat(p, spec)
 	case *pb.CommitStep:
-		if spec.GetSink().GetFiles() == nil || spec.GetFollow() != nil {
+		if !commits(spec) {
 			return Forged("it commits files")
 		}
 	case *pb.StreamStep:
@@ -91,6 +91,11 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 		return verifyQuery(ctx, p, deps)
 	}
 	return nil
+}
+
+// commits reports whether a job ends with a commit.
+func commits(spec *pb.JobSpec) bool {
+	return spec.GetFollow() == nil && (spec.GetSink().GetFiles() != nil || spec.GetSink().GetPostgres() != nil)
 }
 
 // verifyStage checks the flags that exempt a stage from cancellation and from time limits.

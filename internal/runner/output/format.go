@@ -42,6 +42,12 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	if spec.GetSink().GetFiles() != nil {
 		return w.prepareFolder(spec)
 	}
+	if spec.GetSink().GetPostgres() != nil && spec.GetFollow() == nil {
+		if w.Format != "" {
+			return api.Errorf(api.Invalid, "a table in PostgreSQL has no file format: leave out --output-format")
+		}
+		return nil
+	}
 	stages := api.Stages(spec)
 	last := stages[len(stages)-1]
 	records := makesRecords(last, functions)

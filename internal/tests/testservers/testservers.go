@@ -3,6 +3,7 @@
 package testservers
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -11,6 +12,8 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
@@ -167,11 +170,27 @@ func Postgres() (*Server, error) {
 		asPostgres(cmd, folder)
 		return cmd
 	}
-	if output, err := run("initdb", "-D", data, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C").CombinedOutput(); err != nil {
+	if output, err := run("initdb", "-D", data, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync").CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("create the database: %w: %s", err, output)
+	}
+	const logins = "host all postgres all trust\nhost all all all scram-sha-256\n" // other users need a password
+	if err := os.WriteFile(filepath.Join(data, "pg_hba.conf"), []byte(logins), 0o600); err != nil {
+		return nil, err
 	}
 	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, command: func() *exec.Cmd {
 		return run("postgres", "-D", data, "-p", ports[0], "-h", "127.0.0.1", "-k", folder)
 	}}
-	return s, s.Start()
+	if err := s.Start(); err != nil {
+		return s, err
+	}
+	for { // it listens before it is ready
+		const starting = "57P03"
+		conn, err := pgconn.Connect(context.Background(), "postgres://postgres@"+s.Address+"/postgres?sslmode=disable")
+		if err == nil {
+			return s, conn.Close(context.Background())
+		}
+		if refusal, is := errors.AsType[*pgconn.PgError](err); !is || refusal.Code != starting {
+			return nil, errors.Join(err, s.Close())
+		}
+	}
 }

@@ -1,15 +1,21 @@
-// Package postgres writes results into a PostgreSQL table.
+// Package postgres writes results into a PostgreSQL table: a Stream epoch by epoch, and a Table once, for a job that
+// ends.
+//
+// The planner of such a job creates a staging table. Attempts copy their rows into it, each under its own number.
+// The commit moves the winners' rows in one transaction, which also writes a receipt, so that a repeated commit
+// changes nothing. Then it drops the staging table, and a late attempt fails.
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
-	"strconv"
 	"strings"
+	"time"
 
-	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
@@ -17,6 +23,20 @@ import (
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
+
+const (
+	// stagingPrefix begins the names of staging tables.
+	stagingPrefix = "_millrace_"
+	// receipts is the table with one row for each committed job.
+	receipts = "millrace_commits"
+	// connectTimeout applies unless the URL has its own.
+	connectTimeout = 10 * time.Second
+
+	needsColumns = "a table takes records with columns, and the last stage writes text: declare its columns (--columns)"
+)
+
+// reserved matches the tables that no job may have as its output.
+var reserved = regexp.MustCompile(`(^|\.)(millrace_progress|` + receipts + `|` + stagingPrefix + `[^.]*)$`)
 
 // session is a connection to the database of a job's table.
 type session struct {
@@ -26,13 +46,14 @@ type session struct {
 }
 
 func (s *session) connect(ctx context.Context) error {
-	if strings.HasSuffix("."+strings.ReplaceAll(s.to.GetTable(), "\x00", ""), ".millrace_progress") {
-		return processor.Fatal("the table millrace_progress holds the progress of all jobs: choose another sink.postgres.table").OfTable()
+	if reserved.MatchString(strings.ReplaceAll(s.to.GetTable(), "\x00", "")) {
+		return processor.Fatal("the table %s is reserved for the progress of all jobs: choose another", s.to.GetTable()).OfTable()
 	}
 	config, err := configOf(s.rules, s.to.GetUrl())
 	if err != nil {
 		return err
 	}
+	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec // poolers don't support prepared statements
 	if s.conn, err = pgx.ConnectConfig(ctx, config); err != nil {
 		return describe("connect to PostgreSQL", err)
@@ -57,8 +78,11 @@ func hasCode(err error, codes ...string) bool {
 }
 
 // fatalClasses are the SQLSTATE classes that a retry can't fix: unsupported features, bad data,
-// constraints, logins, unknown databases and schemas, syntax, and limits.
-var fatalClasses = []string{"0A", "22", "23", "28", "3D", "3F", "42", "54"}
+// constraints, logins, unknown databases and schemas, syntax, limits, and triggers' exceptions.
+var fatalClasses = []string{"0A", "22", "23", "28", "3D", "3F", "42", "54", "P0"}
+
+// copiedColumn captures the column in the context of a COPY's error.
+var copiedColumn = regexp.MustCompile(`COPY .*?, line \d+, (column [^:]+):`)
 
 // describe describes an error on one line, and makes it fatal if a retry can't help.
 func describe(what string, err error) error {
@@ -68,7 +92,12 @@ func describe(what string, err error) error {
 	of, is := errors.AsType[*pgconn.PgError](err)
 	switch {
 	case !is || !slices.Contains(fatalClasses, errorClass(of)):
-		return fmt.Errorf("%s: %s", what, strings.Join(strings.Fields(err.Error()), " "))
+		lines := slices.Compact(strings.Split(err.Error(), "\n")) // the driver tries each host with and without TLS
+		return fmt.Errorf("%s: %s", what, strings.Join(strings.Fields(strings.Join(lines, " ")), " "))
+	case of.Code == "28P01":
+		return processor.Fatal("%s: %s: set PGPASSWORD or use ~/.pgpass; a worker needs --allow-connect HOST:PORT=VARIABLE", what, of.Message)
+	case copiedColumn.MatchString(of.Where):
+		return processor.Fatal("%s: %s: %s", what, copiedColumn.FindStringSubmatch(of.Where)[1], of.Message)
 	case of.Detail != "":
 		return processor.Fatal("%s: %s (%s)", what, of.Message, of.Detail)
 	}
@@ -77,45 +106,3 @@ func describe(what string, err error) error {
 
 // errorClass returns the first two characters of the SQLSTATE.
 func errorClass(err *pgconn.PgError) string { return err.Code[:min(2, len(err.Code))] }
-
-// keys returns the quoted names of the key columns.
-func (s *session) keys() (quoted []string) {
-	for _, name := range s.to.GetKey() {
-		quoted = append(quoted, pgx.Identifier{name}.Sanitize())
-	}
-	return quoted
-}
-
-// merge returns the statement that upserts the last row of each key. It sorts by key, so that concurrent
-// jobs don't deadlock.
-func (s *session) merge(table, from string, columns []string) string {
-	keys, set := s.keys(), []string{}
-	key, list := strings.Join(keys, ", "), strings.Join(columns, ", ")
-	for _, c := range columns {
-		if !slices.Contains(keys, c) {
-			set = append(set, c+" = excluded."+c)
-		}
-	}
-	do := "NOTHING"
-	if len(set) > 0 {
-		do = "UPDATE SET " + strings.Join(set, ", ")
-	}
-	return fmt.Sprintf("INSERT INTO %[1]s (%[2]s) SELECT DISTINCT ON (%[3]s) %[2]s FROM %[4]s ORDER BY %[3]s, ctid DESC ON CONFLICT (%[3]s) DO %[5]s", table, list, key, from, do)
-}
-
-// definition returns the statement that creates the table if it is missing.
-func (s *session) definition(table string, schema *arrow.Schema) string {
-	var columns []string
-	for _, f := range schema.Fields() {
-		columns = append(columns, pgx.Identifier{f.Name}.Sanitize()+" "+typeOf(f.Type))
-	}
-	if keys := s.keys(); len(keys) > 0 {
-		unique := "UNIQUE NULLS NOT DISTINCT" // a group may be NULL
-		major, _, _ := strings.Cut(s.conn.PgConn().ParameterStatus("server_version"), ".")
-		if version, _ := strconv.Atoi(major); 0 < version && version < 15 {
-			unique = "PRIMARY KEY" // these versions lack NULLS NOT DISTINCT
-		}
-		columns = append(columns, unique+" ("+strings.Join(keys, ", ")+")")
-	}
-	return fmt.Sprintf("CREATE TABLE IF NOT EXISTS %s (%s)", table, strings.Join(columns, ", "))
-}

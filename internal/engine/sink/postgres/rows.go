@@ -2,13 +2,23 @@ package postgres
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
 )
+
+// markedTypes has PostgreSQL's names for the SQL types that Arrow carries as text.
+var markedTypes = map[string]string{
+	"UUID": "uuid", "JSON": "jsonb", "TIME WITH TIME ZONE": "timetz", "UHUGEINT": "numeric", "BIGNUM": "numeric", "BIT": "varbit",
+}
+
+// columnType returns the type of a new column for a field.
+func columnType(f arrow.Field) string { return cmp.Or(markedTypes[reader.MarkOf(f)], typeOf(f.Type)) }
 
 // typeOf returns PostgreSQL's name for a type.
 func typeOf(t arrow.DataType) string {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -27,7 +28,7 @@ type Stream struct {
 
 // NewStream returns the sink of the stream whose first job has the given ID.
 func NewStream(rules *network.Rules, to *pb.PostgresSink, job string) *Stream {
-	return &Stream{session: session{to: to, rules: rules}, job: job}
+	return &Stream{session: session{to: api.ResolvePostgres(to), rules: rules}, job: job}
 }
 
 // Last returns the last mark.
@@ -76,7 +77,7 @@ func (s *Stream) Begin(ctx context.Context) ([]byte, error) {
 // Commit writes an epoch.
 func (s *Stream) Commit(ctx context.Context, r *streaming.Results, mark []byte) error {
 	if len(r.Text) > 0 {
-		return processor.Fatal("a table takes records with columns, and the last stage writes text: declare its columns and add a query")
+		return processor.Fatal(needsColumns)
 	}
 	// A deferred constraint would fail the commit, when the row can't be set aside any more.
 	tx, err := s.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "BEGIN; SET CONSTRAINTS ALL IMMEDIATE"})

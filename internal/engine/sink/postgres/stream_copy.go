@@ -1,12 +1,10 @@
 package postgres
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/jackc/pgx/v5"
@@ -22,38 +20,32 @@ const maxFirstRefusals = 20
 // copier writes the rows of one epoch.
 type copier struct {
 	*Stream
-	tx                pgx.Tx
-	batches           []arrow.RecordBatch
-	text              []byte // the rows in COPY's text format
-	offsets           []int  // row i is text[offsets[i]:offsets[i+1]]
-	copySQL, afterSQL string
-	refused           int
+	tx          pgx.Tx
+	batches     []arrow.RecordBatch
+	text        []byte // the rows in COPY's text format
+	offsets     []int  // row i is text[offsets[i]:offsets[i+1]]
+	into, names string // the table and the columns of each COPY
+	afterSQL    string
+	refused     int
 }
 
 // write adds rows to the table. With a key they pass through a temporary table.
 func (s *Stream) write(ctx context.Context, tx pgx.Tx, batches []arrow.RecordBatch) error {
-	schema := batches[0].Schema()
-	table := pgx.Identifier(strings.Split(s.to.GetTable(), ".")).Sanitize()
+	columns := columnsOf(batches[0].Schema())
 	if !s.made {
-		if _, err := tx.Exec(ctx, s.definition(table, schema)); err != nil {
+		if err := s.create(ctx, columns); err != nil {
 			return err
 		}
 		s.made = true
 	}
-	columns := make([]string, schema.NumFields())
-	for i, f := range schema.Fields() {
-		columns[i] = pgx.Identifier{f.Name}.Sanitize()
-	}
-	c := &copier{Stream: s, tx: tx, batches: batches, offsets: []int{0}, afterSQL: "RELEASE part"}
-	into, list := table, strings.Join(columns, ", ")
+	c := &copier{Stream: s, tx: tx, batches: batches, offsets: []int{0}, into: s.table(), names: nameList(columns), afterSQL: "RELEASE part"}
 	if len(s.to.GetKey()) > 0 {
-		into = "millrace_rows"
-		c.afterSQL = fmt.Sprintf("%s; TRUNCATE %s; %s", s.merge(table, into, columns), into, c.afterSQL)
-		if _, err := tx.Exec(ctx, fmt.Sprintf("CREATE TEMP TABLE %s ON COMMIT DROP AS SELECT %s FROM %s LIMIT 0", into, list, table)); err != nil {
+		c.into = "millrace_rows"
+		c.afterSQL = fmt.Sprintf("%s; TRUNCATE %s; %s", s.merge(c.into, columns, "ctid DESC"), c.into, c.afterSQL)
+		if err := s.exec(ctx, "CREATE TEMP TABLE %s ON COMMIT DROP AS SELECT %s FROM %s LIMIT 0", c.into, c.names, s.table()); err != nil {
 			return err
 		}
 	}
-	c.copySQL = fmt.Sprintf("COPY %s (%s) FROM STDIN WITH (ENCODING 'UTF8')", into, list)
 	for _, batch := range batches {
 		appendRow := rowEncoder(batch)
 		for row := range int(batch.NumRows()) {
@@ -68,7 +60,7 @@ func (s *Stream) write(ctx context.Context, tx pgx.Tx, batches []arrow.RecordBat
 func (c *copier) insert(ctx context.Context, from, to int) error {
 	_, err := c.tx.Exec(ctx, "SAVEPOINT part")
 	if err == nil {
-		_, err = c.conn.PgConn().CopyFrom(ctx, bytes.NewReader(c.text[c.offsets[from]:c.offsets[to]]), c.copySQL)
+		err = c.copy(ctx, c.into, c.names, c.text[c.offsets[from]:c.offsets[to]])
 	}
 	if err == nil {
 		_, err = c.tx.Exec(ctx, c.afterSQL)

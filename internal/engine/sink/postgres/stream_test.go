@@ -18,8 +18,6 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-var errStarting = errors.New("starting up")
-
 func TestPostgres(t *testing.T) {
 	server, err := testservers.Postgres()
 	if errors.Is(err, testservers.ErrMissing) {
@@ -31,13 +29,12 @@ func TestPostgres(t *testing.T) {
 	defer server.Close()
 	for name, test := range map[string]func(*testing.T, *Stream){
 		"nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
+		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits,
 	} {
 		t.Run(name, func(t *testing.T) {
 			to := NewStream(nil, &pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)
 			defer to.Close()
-			for err = errStarting; err != nil && strings.Contains(err.Error(), errStarting.Error()); { // it listens before it is ready
-				_, err = to.Begin(t.Context())
-			}
+			_, err := to.Begin(t.Context())
 			check(t, err)
 			query(t, to, "DROP TABLE IF EXISTS t")
 			test(t, to)

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"maps"
 	"net/url"
-	"regexp"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
@@ -16,16 +15,13 @@ import (
 
 // urlParameters are the settings that a client's URL may have. None of them reads a file.
 var urlParameters = []string{
-	"host", "port", "user", "password", "dbname", "sslmode", "channel_binding", "connect_timeout", "target_session_attrs", "application_name", "search_path",
+	"host", "port", "user", "dbname", "sslmode", "channel_binding", "connect_timeout", "target_session_attrs", "application_name", "search_path",
 }
 
-// urlParts captures a URL's password and query. Package url refuses URLs with several hosts.
-var urlParts = regexp.MustCompile(`^postgres(?:ql)?://(?:[^:@/]*:([^@/]*)@)?[^?]*\??(.*)$`)
-
-const badURL = "sink.postgres.url can't be read: write postgres://user@host:port/database"
+const badURL = "the URL of PostgreSQL can't be read: write postgres://user@host:port/database?table=name"
 
 // configOf parses a job's URL. Without rules, PG* variables and ~/.pgpass apply as in
-// psql. With rules, the password comes from the URL or from the rule for its address.
+// psql. With rules, the password comes only from the rule for its address.
 func configOf(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
 	if rules == nil {
 		config, err := pgx.ParseConfig(text)
@@ -34,21 +30,17 @@ func configOf(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
 		}
 		return config, nil
 	}
-	parts := urlParts.FindStringSubmatch(text)
-	if parts == nil {
-		return nil, processor.Fatal(badURL)
-	}
-	password, badPassword := url.PathUnescape(parts[1])
-	query, badQuery := url.ParseQuery(strings.ReplaceAll(parts[2], "+", "%2B")) // PostgreSQL doesn't read + as a space
+	_, parameters, _ := strings.Cut(text, "?")                                    // package url refuses URLs with several hosts
+	query, badQuery := url.ParseQuery(strings.ReplaceAll(parameters, "+", "%2B")) // PostgreSQL doesn't read + as a space
 	config, err := pgx.ParseConfigWithOptions(text, pgx.ParseConfigOptions{ParseConfigOptions: pgconn.ParseConfigOptions{ConnStringAllowedKeys: urlParameters}})
-	if cmp.Or(badPassword, badQuery, err) != nil {
+	if cmp.Or(badQuery, err) != nil {
 		return nil, processor.Fatal("%s; a worker accepts only the parameters %s", badURL, strings.Join(urlParameters, ", "))
 	}
 	granted, err := checkHosts(rules, config)
 	if err != nil {
 		return nil, err
 	}
-	config.Password = cmp.Or(query.Get("password"), password, granted)
+	config.Password = granted
 	if granted == "" { // The worker's client certificate is a credential too.
 		config.SSLCertMode = "disable"
 	}

@@ -28,7 +28,7 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 		t.Setenv("PGPASSWORD", ambient)
 		for url, want := range map[string]string{
 			"me@db:5432/x": "granted", "me@db:5432,standby:5432/x?sslmode=require": "granted", "me@open:5432/x": "", "me:@open:5432/x": "",
-			"me@db:5432/x?host=open": "", "me:a%40b@open:5432/x": "a@b", "me@open:5432/x?password=a+b": "a+b",
+			"me@db:5432/x?host=open": "",
 		} {
 			config, err := configOf(rules, "postgres://"+url)
 			check(t, err)

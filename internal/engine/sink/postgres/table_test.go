@@ -1,0 +1,80 @@
+package postgres
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// planned returns the table of a job that has been planned.
+func planned(t *testing.T, to *pb.PostgresSink, id string) *Table {
+	job := &pb.JobContext{JobId: id, Spec: &pb.JobSpec{Sink: &pb.Sink{Postgres: to}}}
+	marker, err := NewTable(nil, job).Mark(t.Context())
+	check(t, err)
+	job.Plan = &pb.Plan{SinkMarker: marker}
+	return NewTable(nil, job)
+}
+
+// stage runs an attempt, and returns the commit in which only that attempt wins.
+func stage(t *testing.T, table *Table, values ...string) (*pb.CommitList, error) {
+	w, err := table.Begin(t.Context(), "w", "", nil)
+	check(t, err)
+	check(t, w.WriteRecords(texts(values...).Records[0]))
+	_, err = w.Finish()
+	return &pb.CommitList{Files: []*pb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, len(values))}}}, err
+}
+
+func wantError(t *testing.T, err error, text string) {
+	t.Helper()
+	if !strings.Contains(fmt.Sprint(err), text) {
+		t.Errorf("got %v, want %q", err, text)
+	}
+}
+
+// Attempts lose, freeze and come late, and commits run at the same time and after a later job.
+func racesOfJobs(t *testing.T, db *Stream) {
+	db.to.Overwrite = true
+	table := planned(t, db.to, "job-1")
+	_, err := stage(t, table, "lost")
+	check(t, err)
+	list, err := stage(t, table, "a", "b")
+	check(t, err)
+	frozen, err := table.open(t.Context(), 0)
+	check(t, err)
+	defer frozen.Close()
+	check(t, frozen.exec(t.Context(), "BEGIN; INSERT INTO %s DEFAULT VALUES", table.staging))
+	var commits errgroup.Group
+	for range 3 {
+		commits.Go(func() error { return table.Place(t.Context(), list) })
+	}
+	check(t, commits.Wait())
+	_, err = stage(t, table, "late")
+	wantError(t, err, "is gone")
+
+	db.to.Overwrite, db.to.Append = false, true
+	next := planned(t, db.to, "job-1") // IDs can repeat between clusters
+	nextList, err := stage(t, next, "c")
+	check(t, err)
+	check(t, next.Place(t.Context(), nextList))
+	check(t, table.Place(t.Context(), list))
+	if got := fmt.Sprint(query(t, db, "TABLE t ORDER BY v")); got != "[a b c]" {
+		t.Errorf("got %s", got)
+	}
+}
+
+// A commit fails if the table has got rows meanwhile, or if staged rows are gone.
+func refusedCommits(t *testing.T, db *Stream) {
+	table := planned(t, db.to, "job-2")
+	list, err := stage(t, table, "a", "b")
+	check(t, err)
+	query(t, db, "CREATE TABLE t AS SELECT 'other' AS v")
+	wantError(t, table.Place(t.Context(), list), "is not empty")
+	query(t, db, "DELETE FROM "+table.staging+" WHERE v = 'a'")
+	wantError(t, table.Place(t.Context(), list), "workers wrote 2")
+	check(t, table.Discard(t.Context()))
+	wantError(t, table.Place(t.Context(), list), "is gone")
+}

@@ -1,0 +1,126 @@
+package postgres
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+)
+
+// copyBytes is how much text one COPY sends. Between two, an attempt holds no lock.
+const copyBytes = 4 << 20
+
+// stagedName is the format of OutputFile.aside: an attempt's number in the staging table, and its count of rows.
+const stagedName = "%d-%d"
+
+// writer copies the rows of one attempt into the staging table.
+type writer struct {
+	ctx     context.Context
+	table   *Table
+	worker  string
+	attempt int64
+	session *session // nil before the first COPY
+	columns []column // nil before the first batch
+	text    []byte   // rows that are not sent yet
+
+	rows, bytes int64
+}
+
+// Begin starts an attempt's output, if this worker may reach the database.
+func (t *Table) Begin(ctx context.Context, worker, _ string, _ []*pb.Split) (sink.Writer, error) {
+	_, err := configOf(t.rules, t.to.GetUrl())
+	return &writer{ctx: ctx, table: t, worker: worker, attempt: rand.Int64()}, err
+}
+
+// Write fails, because an earlier step must decode text.
+func (w *writer) Write([]byte) (int, error) { return 0, processor.Fatal(needsColumns) }
+
+// WriteRecords takes rows.
+func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
+	if columns := columnsOf(batch.Schema()); w.columns == nil {
+		w.columns = columns
+	} else if !slices.Equal(columns, w.columns) {
+		return processor.Fatal("the result's columns differ between its batches: declare them (--columns)")
+	}
+	appendRow, prefix := rowEncoder(batch), fmt.Sprintf("%d\t", w.attempt)
+	for row := range int(batch.NumRows()) {
+		w.text = append(strconv.AppendInt(append(w.text, prefix...), w.rows, 10), '\t')
+		before := len(w.text)
+		w.text = appendRow(w.text, row)
+		w.rows, w.bytes = w.rows+1, w.bytes+int64(len(w.text)-before)
+		if len(w.text) >= copyBytes {
+			if err := w.flush(); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// flush sends the waiting rows.
+func (w *writer) flush() (err error) {
+	if w.session == nil {
+		if w.session, err = w.table.open(w.ctx, outage); err != nil {
+			return err
+		}
+		err = w.session.locked(w.ctx, w.table.staging, w.addColumns)
+	}
+	if err == nil {
+		err = w.session.copy(w.ctx, w.table.staging, "_millrace_attempt, _millrace_row, "+nameList(w.columns), w.text)
+	}
+	w.text = w.text[:0]
+	return w.table.describe(err)
+}
+
+// addColumns gives the staging table the result's columns, unless another attempt was first. They have the types
+// of the output table if that exists, so that PostgreSQL converts the values in parallel.
+func (w *writer) addColumns() error {
+	s := w.session
+	if staged, err := w.table.stagedColumns(w.ctx, s); err != nil || len(staged) > 0 {
+		return err
+	}
+	if err := s.checkKey(w.columns); err != nil {
+		return err
+	}
+	existing, err := s.columns(w.ctx, s.table())
+	if err != nil {
+		return err
+	}
+	var changes []string
+	for _, c := range w.columns {
+		if at := indexOf(existing, c.Name); at >= 0 {
+			c = existing[at]
+		} else if len(existing) > 0 {
+			return processor.Fatal("the table %s has no column %q: rename it with AS, or leave it out; the table has %.500s", s.to.GetTable(), c.Name, nameList(existing))
+		}
+		changes = append(changes, "ADD "+c.definition())
+	}
+	return s.exec(w.ctx, "ALTER TABLE %s %s", w.table.staging, strings.Join(changes, ", "))
+}
+
+// Finish sends the last rows, and returns an output that names them; nil if there are none.
+func (w *writer) Finish() (*pb.Output, error) {
+	defer w.Abandon()
+	if len(w.columns) == 0 {
+		return nil, nil
+	}
+	if err := w.flush(); err != nil || w.rows == 0 {
+		return nil, err
+	}
+	return sink.OutputOf(&pb.OutputFile{Aside: fmt.Sprintf(stagedName, w.attempt, w.rows), Bytes: w.bytes, Worker: w.worker})
+}
+
+// Abandon ends the connection. The rows go with the staging table.
+func (w *writer) Abandon() {
+	if w.session != nil {
+		w.session.Close()
+	}
+}

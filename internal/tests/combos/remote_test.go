@@ -156,6 +156,7 @@ func TestRequestsForParquetInABucket(t *testing.T) {
 		{query, map[string]int{"batches": 13}, wanted * 3 / 2},
 		{"SELECT sum(hash(a.c10, b.c20)) FROM input a JOIN other b USING (c0) WHERE a.c0 < 100", map[string]int{"batches": 8}, 2 * oneGroup},
 		{"SELECT sum(hash(a.c10, b.c20)) FROM input a JOIN other b USING (c0)", map[string]int{"partitions": 3}, wanted * 3 / 2},
+		{"SELECT sum(c10) FROM (SELECT DISTINCT 5 AS c0) JOIN input USING (c0) WHERE input.c0 < 9", nil, 11 * oneGroup}, // DuckDB reads all columns
 	} {
 		l.batch = c.batch
 		requests, bytes := l.compare(c.query)

@@ -101,9 +101,11 @@ const dataOptimizers = "statistics_propagation, late_materialization, join_filte
 
 // Optimized returns the optimized plan of a checked query as JSON. The plan holds for any content of its tables.
 func (p *Planner) Optimized(ctx context.Context, step *pb.SqlStep) (string, error) {
-	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s'; CREATE OR REPLACE TEMP TABLE batch (%s);", dataOptimizers, duckdb.ColumnList(step.GetColumns()))
-	for _, t := range step.GetTables() {
-		setup += fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s (%s);", duckdb.QuoteName(t.GetName()), duckdb.ColumnList(t.GetColumns()))
+	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s';", dataOptimizers)
+	for _, t := range append([]*pb.Table{{Name: "batch", Columns: step.GetColumns()}}, step.GetTables()...) {
+		// A batch reads views, of which DuckDB sometimes scans more columns than of a table.
+		setup += fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TABLE memory.main.%[1]s (%s); CREATE TEMP VIEW %[1]s AS FROM memory.main.%[1]s;",
+			duckdb.QuoteName(t.GetName()), duckdb.ColumnList(t.GetColumns()))
 	}
 	if now := step.GetNowUnixMicros(); now != 0 {
 		setup += duckdb.FreezeClocks(now)

@@ -1,0 +1,153 @@
+package source
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"iter"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/location"
+)
+
+// keyBucket is a bucket of empty objects, which counts the pages of its listings.
+type keyBucket struct {
+	bucket.Bucket
+	keys     []string // sorted
+	listable string   // the prefix that may be listed
+	pages    atomic.Int64
+}
+
+func bucketOf(keys ...string) *keyBucket {
+	return &keyBucket{keys: slices.Compact(slices.Sorted(slices.Values(keys)))}
+}
+
+func (b *keyBucket) Stat(_ context.Context, key string) (bucket.Object, error) {
+	if !slices.Contains(b.keys, key) {
+		return bucket.Object{}, &bucket.Error{Kind: fs.ErrNotExist}
+	}
+	return bucket.Object{Key: key}, nil
+}
+
+func (b *keyBucket) List(_ context.Context, prefix, after string, oneLevel bool) iter.Seq2[bucket.Object, error] {
+	return func(yield func(bucket.Object, error) bool) {
+		if b.pages.Add(1); !strings.HasPrefix(prefix, b.listable) {
+			yield(bucket.Object{}, &bucket.Error{Kind: fs.ErrPermission})
+			return
+		}
+		listed := 0
+		for _, key := range b.keys {
+			rest, inside := strings.CutPrefix(key, prefix)
+			o := bucket.Object{Key: key}
+			if name, _, deeper := strings.Cut(rest, "/"); deeper && oneLevel {
+				o = bucket.Object{Key: prefix + name + "/", Folder: true}
+			}
+			if !inside || o.Key <= after {
+				continue
+			}
+			if listed++; listed > pageKeys && listed%pageKeys == 1 {
+				b.pages.Add(1)
+			}
+			if after = o.Key; !yield(o, nil) {
+				return
+			}
+		}
+	}
+}
+
+// find returns the keys of an entry.
+func (b *keyBucket) find(ctx context.Context, entry string) (keys []string, err error) {
+	l := &listing{entry: location.Of("s3://b/" + entry), bucket: b, count: new(atomic.Int64), skipped: map[string]bool{}, logs: map[string]bool{}}
+	if err := l.find(ctx); err != nil {
+		return nil, err
+	}
+	for _, f := range l.files {
+		keys = append(keys, location.Of(f.GetPath()).Key)
+	}
+	return keys, remoteLakeProblem(ctx, nil, []*listing{l})
+}
+
+func TestKeysMatchAsFilesDo(t *testing.T) {
+	random, folder := rand.New(rand.NewPCG(1, 2)), t.TempDir()
+	pathOf := func(depth int, names ...string) (path string) {
+		for range depth {
+			path += names[random.IntN(len(names))] + "/"
+		}
+		return path
+	}
+	var keys []string
+	for range 60 {
+		key := filepath.Join(pathOf(random.IntN(4), "a", "a-b", "b", "_h", "[a]"), pathOf(1, "a.csv", "b c.csv", ".x.csv", "_SUCCESS", "ü+%20.txt", "*.txt"))
+		path := filepath.Join(folder, key)
+		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, nil, 0o600)); err != nil {
+			t.Fatal(err)
+		}
+		keys = append(keys, key)
+	}
+	b := bucketOf(keys...)
+	for range 300 {
+		entry := strings.TrimSuffix(pathOf(random.IntN(4), "a", "a*", "*", "**", "**", "?", "_h", "_*", ".*", "[a]", "{a,b}", "{a/b,b}", "*.csv", "*.txt", "a.csv"), "/")
+		files, _ := ListNames(t.Context(), &pb.Source{Files: []string{folder + "/" + entry}}, Options{})
+		var want []string
+		for _, f := range files {
+			want = append(want, strings.TrimPrefix(f.GetPath(), folder+"/"))
+		}
+		if got, err := b.find(t.Context(), entry); !slices.Equal(got, want) {
+			t.Errorf("%s:\n got %q (%v)\nwant %q", entry, got, err, want)
+		}
+		scope, _ := ScopeOf(&pb.Source{Files: []string{"s3://b/" + entry}})
+		isAmbiguous := strings.Contains(entry, "[a]") || strings.Contains(entry, "*.txt") // a name and a pattern
+		for _, key := range keys {
+			has := scope.Contains("s3://b/" + key)
+			if has != slices.Contains(want, key) && !(has && isAmbiguous) || scope.Contains("s3://b2/"+key) {
+				t.Errorf("the scope of %s is wrong about %s", entry, key)
+			}
+		}
+	}
+}
+
+func TestListingTakesFewPages(t *testing.T) {
+	keys := []string{"large/0.csv", "large/z.csv"}
+	for i := range 6000 {
+		keys = append(keys, fmt.Sprintf("large/%d/%d.csv", i%4, i), fmt.Sprintf("small/%d/x.csv", i))
+	}
+	for _, c := range []struct {
+		entry, listable string
+		files, pages    int
+	}{
+		{"large", "large/", 6002, 9},
+		{"large/*.csv", "large/", 2, 3},
+		{"large/[3]/*", "large/", 1500, 5},
+		{"small/*/x.csv", "small/", 6000, 7},
+		{"small/59*", "small/59", 111, 2},
+		{"small/7/x.csv", "nothing", 1, 0},
+	} {
+		b := bucketOf(keys...)
+		b.listable = c.listable
+		if got, err := b.find(t.Context(), c.entry); err != nil || len(got) != c.files || int(b.pages.Load()) > c.pages {
+			t.Errorf("%+v: %d files in %d pages, %v", c, len(got), b.pages.Load(), err)
+		}
+	}
+}
+
+func TestLakesOfObjectsAreRefused(t *testing.T) {
+	b := bucketOf("d/_delta_log/0.json", "d/y=1/a.parquet", "d/part-0.parquet", "i/metadata/v1.metadata.json", "i/data/y=1/a.parquet",
+		"p/metadata/notes.txt", "p/data/a.parquet")
+	for entry, want := range map[string]string{
+		"d": "Delta", "d/y=1": "Delta", "d/part-*": "Delta", "**/*.parquet": "Delta", "i": "Iceberg", "i/data/*/*.parquet": "Iceberg",
+		"d/part-0.parquet": "<nil>", "d/_delta_log": "<nil>", "p/data": "<nil>",
+	} {
+		if _, err := b.find(t.Context(), entry); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got %v, want %s", entry, err, want)
+		}
+	}
+}

@@ -24,6 +24,9 @@
 //   - Which format has a file? peek in source/sniff.go, FormatOfText in source/content.go.
 //   - Which files are refused? foreignFormats in source/foreign.go, lakeFormats in source/lake.go.
 //   - Which folders give columns? Folders in source/list.go, addFolders in planner/folders.go.
+//   - Which objects does planning open? peekAll in source/assumed.go, holdBack in planner/objects.go.
+//   - Which bytes of an object are requested? blockAt in source/object.go, reach in source/ahead.go.
+//   - What does a failed request do to a job? RequestFailure in source/request.go.
 //   - Where does a record end, and where may a file be cut? End in reader/dialect.go, Start in
 //     reader/start.go.
 //   - Which texts does a guess take for numbers? reader/written.go.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"io/fs"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -23,10 +24,13 @@ const (
 	// behindBytes is how much a reader keeps of what it has passed. The proof of a cut reads 16 MiB of a
 	// CSV file without quotes, and the batch then reads them again.
 	behindBytes = 17 << 20
-	// When the open objects of a process hold more than crowdedBytes, each gets one block of crowdedBlock
-	// bytes at a time.
-	crowdedBytes, crowdedBlock = 512 << 20, 1 << 20
+	// crowdedBlock replaces mostBlock while memory is short.
+	crowdedBlock = 1 << 20
 )
+
+// crowdedBytes is how much the open objects of a process may hold. Beyond it, each gets one small block at
+// a time. A job may have far more slots than cores.
+var crowdedBytes = int64(max(runtime.GOMAXPROCS(0), 4)) * 64 << 20
 
 // heldBytes is the size of the blocks of all open objects.
 var heldBytes atomic.Int64

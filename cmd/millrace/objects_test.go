@@ -1,4 +1,6 @@
-package main
+//go:build unix
+
+package main_test
 
 import (
 	"compress/gzip"
@@ -7,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -78,9 +81,14 @@ func TestObjectsOnACluster(t *testing.T) {
 	s3.put("in/b.csv", "n\n1\nbad\n")
 	id := c.begin("--max-bad", "1", "--types", "n BIGINT", "--sql", "SELECT sum(n) FROM input", "s3://lake/in/b.csv")
 	c.ends(id, "done")
-	if got := w.run("dead", "list", id); !strings.Contains(got.stdout, "b.csv") {
-		t.Errorf("the dead letters: %+v", got)
-	}
+	w.fails(w.run("replay", id, "letter", "1"), "s3://lake/in/b.csv", "bad")
+
+	w.write("check.sh", `read line; [ "$line" != bad ] && echo "$line"`)
+	id = c.begin("--max-bad", "1", "--retries", "0", "--batch-records", "1", "--command", "sh "+strconv.Quote(w.path("check.sh")), "s3://lake/in/a.txt")
+	c.ends(id, "done")
+	w.write("check.sh", "cat")
+	w.done(w.run("replay", id, "letter", "1"), "bad\n")
+	w.done(w.run("retry", id), "two\nbad\n")
 }
 
 func TestBucketCSVIsFetchedOnce(t *testing.T) {
@@ -93,7 +101,7 @@ func TestBucketCSVIsFetchedOnce(t *testing.T) {
 	for i := range objects {
 		s3.put(fmt.Sprint(i, ".csv"), content)
 	}
-	w.done(w.answerOf("SELECT sum(n) AS n FROM input", "-j", "2", "s3://lake"), fmt.Sprintf("n\n%d\n", objects*lines))
+	w.done(w.answerOf("SELECT sum(n) AS n FROM input", "--slots", "2", "--speculate=false", "s3://lake"), fmt.Sprintf("n\n%d\n", objects*lines))
 	requests, bytes := s3.counts("")
 	share := float64(bytes) / float64(objects*len(content))
 	if t.Logf("%d requests, %.3f of the bytes", requests, share); requests > 300*objects/16 || share > 1.2 {
@@ -126,7 +134,7 @@ func TestBucketOfSmallObjects(t *testing.T) {
 				}
 				return 0
 			})
-			w.done(w.answerOf("SELECT count(*) AS n, sum(n) AS sum FROM input", "-j", "2", "s3://lake/logs/**/*.json"), fmt.Sprintf("n,sum\n%d,%d\n", objects, objects*(objects-1)/2))
+			w.done(w.answerOf("SELECT count(*) AS n, sum(n) AS sum FROM input", "--slots", "2", "--speculate=false", "s3://lake/logs/**/*.json"), fmt.Sprintf("n,sum\n%d,%d\n", objects, objects*(objects-1)/2))
 			requests, _ := s3.counts("")
 			if t.Logf("%d requests", requests); requests > objects*11/10 {
 				t.Fail()

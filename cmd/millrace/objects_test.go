@@ -11,8 +11,11 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // withS3 returns a world with SQL and an empty bucket.
@@ -67,6 +70,11 @@ func TestObjectsAreReadAsFilesAre(t *testing.T) {
 	web := s3.url + "/lake/t/country=DE/b.csv.gz"
 	w.done(w.answerOf("SELECT *, filename FROM input", web+"?x=*/y=1/z.json"), "n,word,country,filename\n3,c,DE,"+web+"\n")
 	w.fails(w.answerOf("FROM input", "s3://lake/t/*.json"), "s3://lake/t/*.json: no object matches")
+
+	s3.put("words.txt", "a b a\n")
+	w.write("words.txt", "a b a\n")
+	w.program = wordcount
+	w.done(w.run("run", "-q", "--function", "words", "s3://lake/words.txt"), w.run("run", "-q", "--function", "words", "words.txt").stdout)
 }
 
 func TestObjectsOnACluster(t *testing.T) {
@@ -88,7 +96,40 @@ func TestObjectsOnACluster(t *testing.T) {
 	c.ends(id, "done")
 	w.write("check.sh", "cat")
 	w.done(w.run("replay", id, "letter", "1"), "bad\n")
-	w.done(w.run("retry", id), "two\nbad\n")
+	w.run("retry", id)
+	w.done(w.run("result", id), "two\nbad\n")
+}
+
+func TestBucketInputWithOddKeys(t *testing.T) {
+	needSQL(t)
+	for _, scheme := range storetest.Schemes {
+		t.Run(scheme, func(t *testing.T) {
+			if scheme == "az" && os.Getenv("BUCKET_TESTS") != "full" {
+				t.Skip("Azurite takes seconds to start")
+			}
+			w := parallel(t, nil)
+			b := storetest.NewBucket(t, scheme)
+			w.env = b.Env()
+			var urls []string
+			rows, lines := "line,filename\n", ""
+			for _, name := range []string{"a/b", "a b", "a#b", "a%20b", "a%b", "a&b=c", "a*b", "a+b", "a?b", "a[b]", "a{b", "ü"} {
+				b.Put("in +/"+name+".txt", name+"\n")
+				url := b.URL("in +/" + name + ".txt")
+				urls, rows, lines = append(urls, url), rows+name+","+url+"\n", lines+name+"\n"
+			}
+			w.done(w.answerOf("SELECT line, filename FROM input", b.URL("in +/**/*.txt")), rows)
+			w.done(w.run(append([]string{"run", "-q", "--command", "cat {}"}, urls...)...), lines)
+
+			var once sync.Once
+			b.Hook(func(r storetest.Request) (none storetest.Fault) {
+				if r.Op == storetest.Read {
+					once.Do(func() { b.Put(r.Key, "new\n") })
+				}
+				return none
+			})
+			w.fails(w.run("run", "-q", "--max-bad", "1", "--command", "cat {}", urls[1]), urls[1], "has changed since it was planned")
+		})
+	}
 }
 
 func TestBucketCSVIsFetchedOnce(t *testing.T) {

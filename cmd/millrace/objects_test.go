@@ -150,6 +150,16 @@ func TestBucketCSVIsFetchedOnce(t *testing.T) {
 	}
 }
 
+func TestObjectIsNotFetchedForEachCall(t *testing.T) {
+	w, s3 := withS3(t)
+	content := gzipOf(strings.Repeat(strings.Repeat("x", 9999)+"\n", 20))
+	s3.put("a.txt.gz", content)
+	w.done(w.run("run", "-q", "--slots", "1", "--each-line", "--batch-records", "1", "--command", "true {#}", "s3://lake/a.txt.gz"), "")
+	if _, bytes := s3.counts(""); bytes > 4*len(content) {
+		t.Errorf("20 batches have fetched %d bytes of %d", bytes, len(content))
+	}
+}
+
 func TestBucketOfSmallObjects(t *testing.T) {
 	sizes := []int{2000}
 	if os.Getenv("BUCKET_TESTS") == "full" {

@@ -94,13 +94,17 @@ type Runner struct {
 	Shift  int64 // see source.Options
 	stages stages
 	starts source.Starts
+	spool  source.Spool
 	lists  *filelist.Reader
 	stored *overflow.Reader
 }
 
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
-	return &Runner{Config: config, stages: stages{open: map[stageKey]*stage{}}, lists: filelist.NewReader(config.Store), stored: overflow.NewReader(config.Store)}
+	return &Runner{
+		Config: config, stages: stages{open: map[stageKey]*stage{}}, spool: source.Spool{Temp: config.Temp},
+		lists: filelist.NewReader(config.Store), stored: overflow.NewReader(config.Store),
+	}
 }
 
 // Close closes the steps of all jobs. No attempt may be running.
@@ -111,6 +115,7 @@ func (r *Runner) Close() error { return r.stages.close(func(stageKey, *stage) bo
 func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 	err := r.stages.close(func(key stageKey, _ *stage) bool { return key.job == number })
 	r.starts.Forget(number)
+	r.spool.Forget(number)
 	r.stored.Forget(number)
 	r.Logs.End(number)
 	err = errors.Join(err, r.Uploads.End(number))
@@ -372,7 +377,7 @@ func (r *Runner) memory(job *pb.JobContext) int64 {
 
 func (r *Runner) reader(job *pb.JobContext, files *uploads.Files) *source.Reader {
 	src, plan := api.Scanned(job)
-	return source.NewReader(src, plan, source.Options{Roots: r.Roots, Uploads: files, Starts: &r.starts, Job: job.GetJob(), Shift: r.Shift})
+	return source.NewReader(src, plan, source.Options{Roots: r.Roots, Uploads: files, Starts: &r.starts, Spool: &r.spool, Job: job.GetJob(), Shift: r.Shift})
 }
 
 // input returns the input of a lease's first step.

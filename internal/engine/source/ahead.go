@@ -7,7 +7,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
-	"github.com/millrace/millrace/internal/engine/roots"
 )
 
 // aheadFiles is how many objects are fetched before their turn. It exceeds the requests that run at once,
@@ -16,8 +15,8 @@ const aheadFiles = 2 * bucket.Requests
 
 // fetchAhead requests the first blocks of a batch's next objects while one is read.
 type fetchAhead struct {
-	roots  *roots.Roots
-	places map[*pb.Fragment]int // in objects
+	options Options
+	places  map[*pb.Fragment]int // in objects
 
 	lock    sync.Mutex
 	objects []upcoming
@@ -36,7 +35,7 @@ func (r *Reader) over(splits []*pb.Split) *Reader {
 	if r.options.ahead != nil || r.input.Format == pb.Format_FORMAT_PARQUET || !slices.ContainsFunc(splits, inObject) {
 		return r
 	}
-	a := &fetchAhead{roots: r.options.Roots, places: map[*pb.Fragment]int{}}
+	a := &fetchAhead{options: r.options, places: map[*pb.Fragment]int{}}
 	for _, s := range splits {
 		if expected := r.expectedBytes(s); inObject(s) && expected.size() > 0 {
 			a.places[s.GetSource()] = len(a.objects)
@@ -55,7 +54,8 @@ func (r *Reader) expectedBytes(s *pb.Split) byteRange {
 	case r.input.Format == pb.Format_FORMAT_ARROW && f.GetUnit() == pb.Unit_UNIT_ROWS && size > mostBlock:
 	case f.GetUnit() <= pb.Unit_UNIT_BYTES && !r.numbered(f): // the margins hold the records at both cuts
 		return byteRange{max(s.GetFrom()-leastBlock, 0), min(s.GetTo()+leastBlock, size)}
-	case s.GetTo() >= f.GetExtent():
+	case f.GetNumbered() && size > mostBlock: // a batch may stop early, and all must ask the Spool for the same blocks
+	case f.GetNumbered(), s.GetTo() >= f.GetExtent():
 		return byteRange{0, size}
 	}
 	return byteRange{}
@@ -82,7 +82,7 @@ func (a *fetchAhead) reach(ctx context.Context, f *pb.Fragment) (byteRange, *blo
 		if room -= next.expected.firstBlock().size(); next.first != nil {
 			continue
 		}
-		if r, err := remoteOf(next.fragment, a.roots); err == nil { // opening the object reports the error
+		if r, err := remoteOf(next.fragment, a.options); err == nil { // opening the object reports the error
 			next.first = r.fetch(ctx, next.expected.firstBlock())
 		}
 	}

@@ -67,11 +67,17 @@ type block struct {
 type remote struct {
 	bucket bucket.Bucket
 	object bucket.Object
+	spool  *Spool  // nil unless several batches read the same bytes
+	name   spooled // without a range
 }
 
-func remoteOf(f *pb.Fragment, in *roots.Roots) (remote, error) {
-	b, key, err := in.Bucket(f.GetPath())
-	return remote{b, bucket.Object{Key: key, Size: f.GetSizeBytes(), Version: f.GetVersion()}}, err
+func remoteOf(f *pb.Fragment, o Options) (remote, error) {
+	b, key, err := o.Roots.Bucket(f.GetPath())
+	r := remote{bucket: b, object: bucket.Object{Key: key, Size: f.GetSizeBytes(), Version: f.GetVersion()}}
+	if f.GetNumbered() {
+		r.spool, r.name = o.Spool, spooled{job: o.Job, path: f.GetPath(), version: f.GetVersion()}
+	}
+	return r, err
 }
 
 // fetch starts a request.
@@ -79,7 +85,13 @@ func (r remote) fetch(ctx context.Context, wanted byteRange) *block {
 	b := &block{byteRange: wanted, done: make(chan struct{})}
 	go func() {
 		defer close(b.done)
-		b.bytes, b.err = r.read(ctx, wanted)
+		r.name.byteRange = wanted
+		if b.bytes = r.spool.get(r.name); b.bytes != nil {
+			return
+		}
+		if b.bytes, b.err = r.read(ctx, wanted); b.err == nil && ctx.Err() == nil {
+			r.spool.put(r.name, b.bytes)
+		}
 		b.cancelled = b.err != nil && ctx.Err() != nil
 	}()
 	return b
@@ -115,7 +127,7 @@ type objectFile struct {
 
 // openObject opens an object without a request. The context must last until the file is closed.
 func openObject(ctx context.Context, f *pb.Fragment, o Options) (File, error) {
-	r, err := remoteOf(f, o.Roots)
+	r, err := remoteOf(f, o)
 	if err != nil {
 		return nil, err
 	}

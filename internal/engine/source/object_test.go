@@ -33,7 +33,7 @@ func (b oneObject) Read(_ context.Context, _ bucket.Object, offset, length int64
 
 func (b oneObject) open(ctx context.Context) *objectFile {
 	size := int64(len(b.content))
-	file := &objectFile{remote: remote{b, bucket.Object{Size: size}}, fragment: &pb.Fragment{Path: "s3://b/x", SizeBytes: size, Extent: size}}
+	file := &objectFile{remote: remote{bucket: b, object: bucket.Object{Size: size}}, fragment: &pb.Fragment{Path: "s3://b/x", SizeBytes: size, Extent: size}}
 	file.ctx, file.cancel = context.WithCancel(ctx)
 	return file
 }

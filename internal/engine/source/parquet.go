@@ -12,7 +12,7 @@ import (
 
 // object returns a fragment's object for package excerpt, if the roots allow it.
 func (o Options) object(f *pb.Fragment) (processor.Object, error) {
-	r, err := remoteOf(f, o.Roots)
+	r, err := remoteOf(f, o)
 	if err != nil {
 		return processor.Object{}, openError(f, err)
 	}

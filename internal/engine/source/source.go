@@ -50,6 +50,8 @@ type Options struct {
 	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
 	Starts *Starts
 	Job    uint64
+	// Spool keeps the bytes that several batches of this Job read. It may be nil.
+	Spool *Spool
 	// Shift is added to the offsets of records in plain text files. Replay uses it for a file that
 	// holds one record of another file.
 	Shift int64

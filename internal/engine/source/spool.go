@@ -1,0 +1,92 @@
+package source
+
+import (
+	"os"
+	"sync"
+
+	"github.com/millrace/millrace/internal/engine/temp"
+)
+
+// maxSpoolBytes limits the disk space of a Spool.
+const maxSpoolBytes = 1 << 30
+
+// Spool keeps the blocks of numbered objects in a temporary file, because each batch reads such an object
+// from its start. A block that the disk can't take or return is fetched again. A nil Spool keeps nothing.
+type Spool struct {
+	Temp *temp.Folder
+
+	lock    sync.Mutex
+	file    *os.File // has no name; nil before the first block
+	offsets map[spooled]int64
+	size    int64
+	job     uint64 // of the latest block
+}
+
+// spooled names a block.
+type spooled struct {
+	job           uint64
+	path, version string
+	byteRange
+}
+
+// get returns a block, or nil.
+func (s *Spool) get(key spooled) []byte {
+	if s == nil {
+		return nil
+	}
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	if at, ok := s.offsets[key]; ok {
+		bytes := make([]byte, key.size())
+		if _, err := s.file.ReadAt(bytes, at); err == nil {
+			return bytes
+		}
+	}
+	return nil
+}
+
+// put adds a block. A full spool starts again with the next object.
+func (s *Spool) put(key spooled, bytes []byte) {
+	if s == nil {
+		return
+	}
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	isFull := s.size >= maxSpoolBytes
+	if _, known := s.offsets[key]; known || isFull && key.from > 0 {
+		return
+	}
+	if isFull || s.offsets == nil {
+		s.offsets, s.size = map[spooled]int64{}, 0
+	}
+	if err := s.write(bytes); err != nil {
+		s.release() // the job's own files need the space
+		return
+	}
+	s.offsets[key], s.size, s.job = s.size, s.size+key.size(), key.job
+}
+
+func (s *Spool) write(bytes []byte) (err error) {
+	if s.file == nil {
+		if s.file, err = os.CreateTemp(s.Temp.Path(), "spool-"); err != nil {
+			return err
+		}
+		_ = os.Remove(s.file.Name()) // the folder is removed later anyway
+	}
+	_, err = s.file.WriteAt(bytes, s.size)
+	return err
+}
+
+// Forget frees the disk space when the job that has last added a block ends.
+func (s *Spool) Forget(job uint64) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	if s.job == job {
+		s.release()
+	}
+}
+
+func (s *Spool) release() {
+	s.file.Close()
+	s.file, s.offsets, s.size = nil, nil, 0
+}

@@ -67,6 +67,7 @@ func TestObjectsAreReadAsFilesAre(t *testing.T) {
 		}
 		w.done(over("s3://lake"), over("lake").stdout)
 	}
+	w.done(w.run("run", "--dry-run", "--command", "cat {}", "s3://lake/n.arrow"), "cat s3://lake/n.arrow\n")
 	web := s3.url + "/lake/t/country=DE/b.csv.gz"
 	w.done(w.answerOf("SELECT *, filename FROM input", web+"?x=*/y=1/z.json"), "n,word,country,filename\n3,c,DE,"+web+"\n")
 	w.fails(w.answerOf("FROM input", "s3://lake/t/*.json"), "s3://lake/t/*.json: no object matches")

@@ -6,6 +6,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/placeholder"
 )
 
 // printWords is a shell script that prints its arguments as a command line, with quotes where needed.
@@ -37,7 +38,7 @@ func (a *app) makeDryRun(job *newJob, o *runOptions) error {
 	}
 	spec.Stages = []*pb.Stage{{
 		Reads:          stage.GetReads(),
-		Processor:      &pb.Stage_Command{Command: "sh -c " + shellQuoted(printWords) + " sh " + stage.GetCommand()},
+		Processor:      &pb.Stage_Command{Command: "sh -c " + shellQuoted(printWords) + " " + placeholder.DryRun + " " + stage.GetCommand()},
 		CommandOptions: &pb.CommandOptions{EachLine: stage.GetCommandOptions().GetEachLine()},
 	}}
 	spec.Sink, spec.Limits, spec.Delay = nil, nil, nil

@@ -197,3 +197,7 @@ func partOf(path, part string) string {
 	}
 	return path
 }
+
+// DryRun is a word in the command with which --dry-run prints commands. That command opens no file, so it
+// gets an object's URL, and no copy is made.
+const DryRun = "millrace-dry-run"

@@ -62,6 +62,9 @@ func (r *runs) pathOf(ctx context.Context, part processor.Part) (string, error) 
 		return "", err
 	}
 	if part.Download != nil {
+		if slices.Contains(r.argv, placeholder.DryRun) {
+			return part.Given, nil
+		}
 		path, err := r.placeCopy(part)
 		if err != nil {
 			return "", err

@@ -3,9 +3,7 @@
 package main_test
 
 import (
-	"crypto/sha256"
 	"fmt"
-	"io/fs"
 	"math"
 	"os"
 	"os/exec"
@@ -192,51 +190,6 @@ func leastSquares(t *testing.T, path string) (slope, intercept float64) {
 	}
 	slope = (n*sxy - sx*sy) / (n*sxx - sx*sx)
 	return slope, (sy - slope*sx) / n
-}
-
-func TestExampleBackup(t *testing.T) {
-	for _, program := range []string{"gzip", "sha256sum"} {
-		if _, err := exec.LookPath(program); err != nil {
-			t.Skipf("SKIPPED: %v", err)
-		}
-	}
-	w := atRoot(t)
-	folder := filepath.Join(t.TempDir(), "copies")
-	w.env = []string{"BACKUP_FOLDER=" + folder}
-	var want strings.Builder
-	files := 0
-	err := filepath.WalkDir(w.path("examples"), func(path string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() {
-			return err
-		}
-		data, err := os.ReadFile(path)
-		fmt.Fprintf(&want, "%x  %s\n", sha256.Sum256(data), path)
-		files++
-		return err
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	w.done(w.run("run", "-q", "examples/backup/job.yaml"), want.String())
-	copies := 0
-	err = filepath.WalkDir(folder, func(path string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() {
-			return err
-		}
-		copies++
-		got, err := exec.Command("gzip", "-dc", path).Output()
-		if err != nil {
-			return err
-		}
-		original, err := os.ReadFile(strings.TrimSuffix(strings.TrimPrefix(path, folder), ".gz"))
-		if string(got) != string(original) {
-			t.Errorf("%s differs", path)
-		}
-		return err
-	})
-	if err != nil || copies != files {
-		t.Errorf("%d copies of %d files: %v", copies, files, err)
-	}
 }
 
 func TestExamplePython(t *testing.T) {

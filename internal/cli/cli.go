@@ -372,6 +372,7 @@ var flagsOfOtherTools = []habit{
 	{"n max-args", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch-records N for several"},
 	{"batch-size", "command", "use --python-batches --size N for a Python function, or --batch-records N for a program"},
 	{"dry-run", "explain", ""},
+	{"incremental", "upload", "use millrace run --incremental --store FOLDER; on a cluster, name the new files and add --append, or use --follow"},
 }
 
 // suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" if err

@@ -95,6 +95,10 @@ const runExample = `  # Count requests by status
   # Continue a run that failed or was interrupted, with fewer calls at once
   millrace run --continue k3x9a -j 10
 
+  # Add the errors of the files that are new since the last run
+  millrace run --incremental --store state 'logs/**/*.json.gz' -o errors/ \
+    --sql 'FROM input WHERE status >= 500'
+
   # Run a job file; even after a crash, the same command continues it
   millrace run job.yaml --store state`
 
@@ -131,6 +135,8 @@ func addRunFlags(cmd *cobra.Command) *runOptions {
 	addGPUFlag(f, &o.gpuDevices)
 	f.BoolVar(&o.dryRun, "dry-run", false, "print the command for each file, line or value without running it")
 	f.StringVar(&o.Store, "store", "", "save progress in this `folder` or bucket URL, so the same command continues after a failure or an interruption")
+	f.BoolVar(&o.Incremental, "incremental", false, "read only the files that no earlier run with this --store has finished, and add to the output")
+	f.BoolVar(&o.RetryBad, "retry-bad", false, "with --incremental, first retry the records that earlier runs have set aside")
 	f.StringVar(&o.Key, "key", "", "identify the job in --store by this `text` instead of by its settings")
 	f.String(continueFlag, "", "continue the run that has printed this `ID`; it needs no other arguments")
 	f.Var(settings.Func("action", func(s string) error {
@@ -214,6 +220,9 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	}
 	if o.Args, o.Continues = a.runArgs, a.saved; o.Continues != nil && o.Store != "" {
 		return usage("a saved run can't move to a store: leave out --store or --continue")
+	}
+	if o.Incremental && job.OutputFile != "" && job.OutputFile != os.DevNull {
+		return usage("--incremental adds files to its output, so it can't write the one file %s: name a folder, such as -o out/", job.OutputFile)
 	}
 	job.report.overwrite = job.report.overwrite || a.saved.Wrote(job.report.file)
 	ctx, stop := untilHangup(ctx)

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/runner/journal"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
 	"github.com/millrace/millrace/internal/store/output"
@@ -104,13 +105,14 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 // checkRuns looks for damage in the data that `millrace run --store` saved under store.RunsPrefix. It
 // returns the number of jobs there, and the problems that it found.
 func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Finding, _ error) {
-	checked := ""
+	checked, incremental := "", false
 	for object, err := range s.List(ctx, store.RunsPrefix, "") {
 		if err != nil {
 			return 0, nil, err
 		}
 		switch run, _, inFolder := strings.Cut(strings.TrimPrefix(object.Name, store.RunsPrefix), "/"); {
 		case !inFolder:
+			incremental = incremental || strings.HasPrefix(object.Name, journal.Prefix)
 			err := output.Verify(ctx, s, object.Name)
 			if d, ok := errors.AsType[*store.Damage](err); ok {
 				findings = append(findings, log.Finding{Object: d.Object, Problem: d.Problem})
@@ -127,6 +129,9 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 			}
 			runs, checked = runs+1, run
 		}
+	}
+	if incremental { // its list of files stays when its jobs are gone
+		runs = max(runs, 1)
 	}
 	return runs, findings, nil
 }

@@ -4,6 +4,8 @@ import (
 	"math"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/placeholder"
@@ -36,6 +38,11 @@ func (a *app) makeDryRun(job *newJob, o *runOptions) error {
 	case stage.GetCommandOptions().GetShell():
 		return usage(`--dry-run can't expand a script, because its values are variables: to see them in place, leave out --shell and write --command "echo 'SCRIPT'"`)
 	}
+	if o.Incremental {
+		o.DryRunOf = proto.CloneOf(spec)
+	} else {
+		o.Store = ""
+	}
 	spec.Stages = []*pb.Stage{{
 		Reads:          stage.GetReads(),
 		Processor:      &pb.Stage_Command{Command: "sh -c " + shellQuoted(printWords) + " " + placeholder.DryRun + " " + stage.GetCommand()},
@@ -43,7 +50,7 @@ func (a *app) makeDryRun(job *newJob, o *runOptions) error {
 	}}
 	spec.Sink, spec.Limits, spec.Delay = nil, nil, nil
 	job.report = reportOptions{quiet: true, explain: job.report.explain}
-	o.Store, o.Key, o.IfChanged, o.SaveAfter = "", "", "", math.MaxInt64
+	o.Key, o.IfChanged, o.SaveAfter = "", "", math.MaxInt64
 	return nil
 }
 

@@ -73,9 +73,10 @@ type Config struct {
 	// Continues is the saved job to start with, or nil. Objects holds its objects.
 	Continues *coordinator.Continued
 	Objects   fs.FS
-	// Modules and ReadsEdited are as in agent.Config.
+	// Modules, ReadsEdited and Increment are as in agent.Config.
 	Modules     map[string]string
 	ReadsEdited bool
+	Increment   *agent.Increment
 	// Labels are the worker's labels. They should include every label that the job requires.
 	Labels map[string]string
 	// Console is the standard input and output of streaming jobs. It may be nil.
@@ -216,7 +217,7 @@ func (c *Cluster) join(config Config, alone bool) error {
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console, ProgramOutput: config.ProgramOutput, Force: config.Force,
-		KeepsFiles: c.saving.Load, Modules: config.Modules, ReadsEdited: config.ReadsEdited,
+		KeepsFiles: c.saving.Load, Modules: config.Modules, ReadsEdited: config.ReadsEdited, Increment: config.Increment,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
 	})
 	if err != nil {

@@ -35,6 +35,11 @@ type fingerprint struct {
 }
 
 func fingerprintOf(ctx context.Context, spec *pb.JobSpec) fingerprint {
+	return fingerprintWith(spec, inputFiles(ctx, spec))
+}
+
+// fingerprintWith returns the fingerprint of a job's code and of some files.
+func fingerprintWith(spec *pb.JobSpec, files []*pb.Fragment) fingerprint {
 	f := fingerprint{Code: map[string]string{}}
 	for _, stage := range api.Stages(spec) {
 		for _, path := range codeFiles(stage) {
@@ -46,7 +51,7 @@ func fingerprintOf(ctx context.Context, spec *pb.JobSpec) fingerprint {
 		f.Code[path] = hashOf([]byte(text))
 	}
 	hash := sha256.New()
-	for _, file := range inputFiles(ctx, spec) {
+	for _, file := range files {
 		fmt.Fprintln(hash, source.VersionOf(file), file.GetPath())
 	}
 	f.Input = fmt.Sprintf("%x", hash.Sum(nil))
@@ -58,7 +63,11 @@ func inputFiles(ctx context.Context, spec *pb.JobSpec) (files []*pb.Fragment) {
 	if len(spec.GetSource().GetFiles()) > 0 {
 		files, _ = source.List(ctx, spec.GetSource(), source.Options{})
 	}
-	for _, table := range catalog.Tables(ctx, spec) {
+	return append(files, tableFiles(ctx, catalog.Tables(ctx, spec))...)
+}
+
+func tableFiles(ctx context.Context, tables []*pb.Table) (files []*pb.Fragment) {
+	for _, table := range tables {
 		more, _ := source.List(ctx, table.GetSource(), source.Options{})
 		files = append(files, more...)
 	}

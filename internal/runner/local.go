@@ -46,6 +46,13 @@ type Local struct {
 	// stays in Store, and the next run retries these records.
 	AllowBad bool
 
+	// Incremental reads only the files that no earlier run with Store has committed, and adds to the output.
+	Incremental bool
+	// RetryBad makes an incremental run first retry the records that earlier runs have set aside.
+	RetryBad bool
+	// DryRunOf is the incremental job whose commands this job prints, or nil. Store is then only read.
+	DryRunOf *pb.JobSpec
+
 	// Args are the arguments of `millrace run`. If they are set and Store is not, a job that has run for
 	// SaveAfter and ends unfinished is saved with them in the user's state folder.
 	Args      []string
@@ -66,7 +73,7 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	r := newRun(nil, spec, o)
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
 	dropStageLabels(spec)
-	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, len(local.GPUs)))
+	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, len(local.GPUs)), checkIncremental(spec, local))
 	if err == nil {
 		err = temp.With(func(folder string) error { return r.runEmbedded(ctx, local, folder) })
 	}
@@ -111,6 +118,12 @@ func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err 
 	if slots := max(r.slots(local), slotsForNeeds(r.spec, local)); slots > local.Slots {
 		config.Slots, config.Cores, r.summary.Local.Slots = slots, local.Slots, int32(slots)
 	}
+	if r.WantProgramOutput {
+		config.ProgramOutput = r.emitProgramOutput
+	}
+	if local.Incremental {
+		return r.runIncremental(ctx, local, config)
+	}
 	var stored *storedRun
 	if local.Store != "" && !r.Explain {
 		if stored, err = r.openStored(ctx, local); err != nil {
@@ -124,9 +137,6 @@ func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err 
 	}
 	if r.spec.GetFollow() != nil {
 		config.Console = r.console(ctx, stored != nil)
-	}
-	if r.WantProgramOutput {
-		config.ProgramOutput = r.emitProgramOutput
 	}
 	if local.Args != nil && stored == nil && !r.Explain && r.spec.GetFollow() == nil {
 		return r.runSaving(ctx, local, config)

@@ -135,6 +135,11 @@ func (r *run) notef(format string, args ...any) {
 	r.emit(&pb.Event{Kind: &pb.Event_Note{Note: &pb.Note{Text: api.Clip(fmt.Sprintf(format, args...), maxTextBytes)}}})
 }
 
+// hintf is notef for a note that --quiet hides.
+func (r *run) hintf(format string, args ...any) {
+	r.emit(&pb.Event{Kind: &pb.Event_Note{Note: &pb.Note{Text: api.Clip(fmt.Sprintf(format, args...), maxTextBytes), Hint: true}}})
+}
+
 func (r *run) emitActivity(activity *pb.Activity) {
 	r.emit(&pb.Event{Kind: &pb.Event_Activity{Activity: activity}})
 }

@@ -295,15 +295,19 @@ func (s *storedRun) isFinished(job *pb.Job) bool {
 	if s.spec.GetFollow() != nil || !api.Ended(job.GetState()) { // the next run of a stream needs its checkpoint
 		return false
 	}
-	// A job is hopeless if its retry also failed on missing or changed input, or on a stage that the
-	// worker can't run. Removing the job lets the next run start over.
-	class := job.GetFailureClass()
-	hopeless := s.retried && (class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE)
+	hopeless := s.retried && isHopeless(job) // removing the job lets the next run start over
 	if s.hasWorkLeft(job) && job.GetStats().GetBatchesDone() > 0 && !hopeless {
 		return false
 	}
 	// A reader that has closed the pipe, such as head, doesn't want the rest of the result.
 	return !s.undelivered || errors.Is(s.Output.Err(), syscall.EPIPE)
+}
+
+// isHopeless reports whether a job that was continued has failed on missing or changed input, or on a stage
+// that the worker can't run.
+func isHopeless(job *pb.Job) bool {
+	class := job.GetFailureClass()
+	return class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE
 }
 
 // close keeps or removes the job as s.cleanup says, and closes the store. The embedded cluster must have

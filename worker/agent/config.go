@@ -90,6 +90,8 @@ type Config struct {
 	Modules map[string]string
 	// ReadsEdited is as in attempt.Config.
 	ReadsEdited bool
+	// Increment is set if the worker's only job is part of an incremental run.
+	Increment *Increment
 	// Dial connects to the coordinator at an address, or to the last known leader if the address is empty. It
 	// doesn't wait for an answer.
 	Dial func(address string) (Conn, error)

@@ -40,6 +40,9 @@ func (a *Agent) makeRunner() {
 		Roots: c.Roots, Network: c.Network, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
 		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited,
 	})
+	if c.Increment != nil {
+		a.runner.Revise = c.Increment.revise
+	}
 	if !c.Alone { // a lone worker makes its own plans, and no client asks for its logs
 		a.runner.Verify = a.verify
 		a.runner.Logs = joblog.New(c.Name, a.store, a.log)
@@ -118,7 +121,7 @@ func (a *Agent) makeProcessor(job *pb.JobContext, step *pb.Step) (processor.Step
 	case *pb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil
 	case *pb.Step_Commit:
-		return sink.NewCommit(target.Of(a.config.Roots, a.config.Network, job), p.Commit), nil
+		return a.config.Increment.commit(target.Of(a.config.Roots, a.config.Network, job), job, p.Commit), nil
 	case *pb.Step_Read:
 		return format.NewReadStep(p.Read), nil
 	case *pb.Step_Pair:
@@ -156,7 +159,7 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	return planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
 		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files,
-		Resumable: a.config.Resumable, Begin: a.beginning, TempDir: a.temp.Path(),
+		Resumable: a.config.Resumable, Begin: a.beginning, TempDir: a.temp.Path(), Increment: a.config.Increment.input(),
 	}
 }
 

@@ -76,6 +76,8 @@ type Config struct {
 	Network *network.Rules
 	// ReadsEdited accepts input files that have changed since the job was planned, where possible.
 	ReadsEdited bool
+	// Revise replaces the context of each attempt. It may be nil.
+	Revise func(*pb.JobContext) *pb.JobContext
 	// Uploads reads the files that clients have uploaded; there are none when nil.
 	Uploads *uploads.Uploads
 	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.
@@ -143,6 +145,9 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	var unread atomic.Pointer[processor.Failure]
 	ctx = source.WatchReads(ctx, &unread)
 	lease, job, err := r.complete(ctx, lease, job)
+	if err == nil && r.Revise != nil {
+		job = r.Revise(job)
+	}
 	if err == nil && r.ReadsEdited {
 		lease, err = r.withEdits(ctx, lease, job)
 	}

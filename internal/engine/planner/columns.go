@@ -34,6 +34,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 		err = p.uniteShapes(ctx)
 	}
 	if err == nil {
+		p.inheritColumns()
 		err = cmp.Or(p.retype(ctx), p.keepText())
 	}
 	switch {
@@ -45,7 +46,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	p.columns = slices.Clone(p.plan.GetColumns())
 	err = p.addFilename()
 	p.addFolders(ctx)
-	err = cmp.Or(err, p.refineGuesses(ctx))
+	err = cmp.Or(err, p.refineGuesses(ctx), p.reportColumns(ctx))
 	p.noteColumns()
 	return err
 }

@@ -62,7 +62,7 @@ func (p *planner) folderType(ctx context.Context, name string) string {
 			return columns[0].GetType()
 		}
 	}
-	return reader.FolderType(p.folderValues(name))
+	return p.inheritFolderType(name, reader.FolderType(p.folderValues(name)))
 }
 
 // folderValues returns the values of a column in the names of folders, without NULLs.

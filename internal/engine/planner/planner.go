@@ -57,6 +57,8 @@ type Deps struct {
 	TempDir string
 	// Uploads are the files that the job's client has uploaded.
 	Uploads *uploads.Files
+	// Increment limits the source to the new files of an incremental run. It is nil for other jobs.
+	Increment *Increment
 	// Begin waits for the first records of an input that never ends.
 	Begin func(ctx context.Context, of *pb.JobSpec) (*Beginning, error)
 }
@@ -84,7 +86,7 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 	p := &planner{
 		job: job, spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
 		source: source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
-		pins:   pins{temp: deps.TempDir}, described: map[*pb.Table]*planner{},
+		pins:   pins{temp: deps.TempDir}, described: map[*pb.Table]*planner{}, increment: deps.Increment,
 	}
 	p.source.Note = func(sentence string) {
 		if !slices.Contains(p.plan.Notes, sentence) { // a table may be listed twice
@@ -136,6 +138,7 @@ type planner struct {
 	measured  []int64        // the sizes of results, in a job that is planned again
 	now       int64          // see clock; 0 until a query reads it
 	deps      Deps
+	increment *Increment // nil if this planner describes a table
 	plan      *pb.Plan
 
 	source  source.Options
@@ -291,7 +294,9 @@ func (p *planner) reader() *source.Reader {
 // readSource lists and sniffs the source. A table is already listed.
 func (p *planner) readSource(ctx context.Context) (err error) {
 	fragments := p.plan.GetFragments()
-	if fragments == nil {
+	if fragments == nil && p.increment != nil {
+		fragments = p.increment.fragments()
+	} else if fragments == nil {
 		if fragments, err = source.ListNames(ctx, p.spec.GetSource(), p.source); err != nil {
 			return err
 		}
@@ -330,7 +335,7 @@ func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
 		return nil
 	}
 	if p.spec.GetSink().GetFiles().GetName() != "" {
-		if p.plan.InputFolder, err = p.folder.NameAfter(fragments); err != nil {
+		if p.plan.InputFolder, err = p.folder.NameAfter(fragments, p.increment.folders()...); err != nil {
 			return err
 		}
 	}

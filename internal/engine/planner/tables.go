@@ -110,6 +110,10 @@ func (p *planner) chooseSource(ctx context.Context) error {
 		p.plan.Table, p.plan.Encoding, p.spec.Source = noTable(), "", noTable().GetSource()
 		return nil
 	}
+	if p.increment != nil {
+		read = catalog.Named(read, p.increment.Table)
+		read[0].Files = &pb.Plan{Fragments: p.increment.fragments()}
+	}
 	if err := p.listTables(ctx, read); err != nil {
 		return err
 	}

@@ -38,7 +38,8 @@ type files interface {
 // removing that, so a late worker can change nothing.
 type Folder struct {
 	layout
-	roots files
+	roots    files
+	delivers bool // see Deliver
 }
 
 // Check fails if the folder is a file, or if it has entries and the job needs it empty. Another job's

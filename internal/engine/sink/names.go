@@ -17,10 +17,9 @@ import (
 const maxNameBytes = 255
 
 // NameAfter implements FileTarget.
-func (f *layout) NameAfter(inputs []*pb.Fragment) (string, error) {
-	folders := make([]string, len(inputs))
-	for i, input := range inputs {
-		folders[i] = location.Dir(input.GetPath())
+func (f *layout) NameAfter(inputs []*pb.Fragment, folders ...string) (string, error) {
+	for _, input := range inputs {
+		folders = append(folders, location.Dir(input.GetPath()))
 	}
 	f.inputs = CommonFolder(slices.Values(folders))
 	of := make(map[string]int, len(inputs)) // the index of the input for each name

@@ -148,7 +148,7 @@ func (f *Folder) mark(ctx context.Context, staging, to string, list *pb.CommitLi
 	if !f.mode.shares() && f.succeeded(to, list) {
 		return nil
 	}
-	if err := f.checkPlaced(ctx, to, list); err != nil {
+	if err := f.checkPlaced(ctx, staging, to, list); err != nil {
 		return err
 	}
 	var err error
@@ -178,11 +178,14 @@ func (f *Folder) placeEmpty(staging, to, name string) error {
 }
 
 // checkPlaced checks that every file is in place, and syncs its folder.
-func (f *Folder) checkPlaced(ctx context.Context, to string, list *pb.CommitList) error {
+func (f *Folder) checkPlaced(ctx context.Context, staging, to string, list *pb.CommitList) error {
 	folders := map[string]bool{}
 	for _, file := range list.GetFiles() {
 		path := filepath.Join(to, file.GetName())
 		if info, err := f.roots.Stat(path); err != nil || info.Size() != file.GetBytes() {
+			if f.delivers && f.exists(staging) && !f.isStaged(staging, file) { // a reader has taken it
+				continue
+			}
 			return processor.InputGone("the output file %s that worker %s wrote is gone from %s", file.GetName(), file.GetWorker(), f.path)
 		}
 		if err := ctx.Err(); err != nil {

@@ -44,8 +44,8 @@ type Writer interface {
 type FileTarget interface {
 	Target
 	// NameAfter checks that the job's pattern gives each input a valid name of its own. It returns the inputs'
-	// common folder, which attempts need to derive the names.
-	NameAfter(inputs []*pb.Fragment) (string, error)
+	// common folder, which attempts need to derive the names. It also holds any given folders.
+	NameAfter(inputs []*pb.Fragment, folders ...string) (string, error)
 	// CheckInputs fails if the commit could remove an input file.
 	CheckInputs(inputs []*pb.Fragment) error
 	// AllowReplacing lets a job that appends replace some existing files, in List and in Place. The names are

@@ -32,13 +32,11 @@ func Tables(ctx context.Context, spec *pb.JobSpec) []*pb.Table {
 // LacksInput reports whether a job's first query reads an input that the job doesn't have. It returns false if
 // it can't tell.
 func LacksInput(ctx context.Context, spec *pb.JobSpec) bool {
-	return !api.HasInput(spec) && errors.Is(duckdb.Borrow(func(db *duckdb.DB) error {
-		c, err := Read(ctx, db, spec)
-		if err == nil {
-			_, err = c.FirstTables(ctx)
-		}
-		return err
-	}), ErrNoInput)
+	if api.HasInput(spec) {
+		return false
+	}
+	_, err := FirstTables(ctx, spec)
+	return errors.Is(err, ErrNoInput)
 }
 
 // Check returns the faults of a job's queries that show without its data: syntax errors, unknown tables and options,
@@ -93,4 +91,19 @@ func Mentions(spec *pb.JobSpec, is func(text string) bool) bool {
 		}
 	}
 	return false
+}
+
+// FirstTables is Catalog.FirstTables, for a client.
+func FirstTables(ctx context.Context, spec *pb.JobSpec) (tables []*pb.Table, err error) {
+	if len(api.Queries(spec)) == 0 {
+		return newCatalog(nil, spec).FirstTables(ctx)
+	}
+	err = duckdb.Borrow(func(db *duckdb.DB) error {
+		c, err := Read(ctx, db, spec)
+		if err == nil {
+			tables, err = c.FirstTables(ctx)
+		}
+		return err
+	})
+	return tables, err
 }

@@ -1,0 +1,180 @@
+package main_test
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+// runUntilKilled runs the program, which starts only when arm has got its process ID. It reports whether the
+// process was killed.
+func (w *world) runUntilKilled(args []string, arm func(pid int), env ...string) bool {
+	w.Helper()
+	cmd := w.command(args...)
+	cmd.Path, cmd.Args = "/bin/sh", append([]string{"sh", "-c", `read armed; exec "$@"`, "sh"}, cmd.Args...)
+	var said strings.Builder
+	cmd.Env, cmd.Stderr = append(cmd.Env, append(env, "TMPDIR="+w.TempDir())...), &said
+	gate, err := cmd.StdinPipe()
+	if err != nil || cmd.Start() != nil {
+		w.Fatalf("%v doesn't start", args)
+	}
+	arm(cmd.Process.Pid)
+	gate.Close()
+	if err = cmd.Wait(); cmd.ProcessState.ExitCode() > 0 {
+		w.Fatalf("%v: %s", err, &said)
+	}
+	return err != nil
+}
+
+// killAtRequest kills a run before its nth change to a bucket, of those whose description has a text. Changes
+// reach the server one at a time, and none does after the kill.
+func (w *world) killAtRequest(b *storetest.Bucket, args []string, text string, n int) bool {
+	var turn sync.Mutex
+	proxy := storetest.NewProxy(w.T, b.Server.Endpoint())
+	return w.runUntilKilled(args, func(pid int) {
+		proxy.Hook(func(r storetest.Request) storetest.Fault {
+			if !storetest.Is(storetest.Write, storetest.Copy, storetest.Delete)(r) {
+				return storetest.Fault{}
+			}
+			turn.Lock()
+			defer context.AfterFunc(r.HTTP.Context(), turn.Unlock)
+			if strings.Contains(r.String(), text) {
+				if n--; n == 0 {
+					_ = unix.Kill(pid, unix.SIGKILL)
+				}
+			}
+			return storetest.Fault{Drop: n <= 0}
+		})
+	}, "AWS_ENDPOINT_URL="+proxy.Endpoint)
+}
+
+// partitioned is a job that writes the column x to a folder for each value of k.
+var partitioned = []string{"--sql", "SELECT x, x % 3 AS k FROM input", "--partition-by", "k", "--output-format", "json"}
+
+// threeRecords returns the nth input file, from 0, which has a record for each partition.
+func threeRecords(n int) string { return fmt.Sprintf("x\n%d\n%d\n%d\n", 3*n, 3*n+1, 3*n+2) }
+
+// recordsOf returns the sorted output for the first n files.
+func recordsOf(n int) string {
+	var lines []string
+	for x := range 3 * n {
+		lines = append(lines, fmt.Sprintf(`{"x":%d}`, x))
+	}
+	slices.Sort(lines)
+	return strings.Join(lines, " ")
+}
+
+// take moves the finished files out of the folder "out", as a reader may.
+func (w *world) take() {
+	for name, text := range w.tree("out") {
+		if strings.HasPrefix(name, "k=") {
+			w.write(fmt.Sprint("taken/", len(w.list("taken"))), text)
+			if err := os.Remove(w.path("out/" + name)); err != nil {
+				w.Fatal(err)
+			}
+		}
+	}
+}
+
+// The input and the store are in a bucket. After each kill, another file arrives.
+func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
+	needSQL(t)
+	t.Parallel()
+	server := storetest.NewBucket(t, "s3").Server
+	type step struct {
+		text string
+		n    int
+	}
+	// check kills one run, which is the first unless it overwrites. It reports whether the run got that far.
+	check := func(t *testing.T, toBucket bool, at step, flags ...string) (killed bool) {
+		t.Run(fmt.Sprint(at, flags), func(t *testing.T) {
+			w, b, out := place(t, nil), server.NewBucket(t), "out/"
+			if w.env = b.Env(); toBucket {
+				out = b.URL(out)
+			}
+			args := append([]string{"run", "--incremental", "--store", b.URL("state"), b.URL("in/*.csv"), "-o", out}, partitioned...)
+			if b.Put("in/0.csv", threeRecords(0)); len(flags) > 0 {
+				w.done(w.run(args...), "")
+			}
+			b.Put("in/1.csv", threeRecords(1))
+			killed = w.killAtRequest(b, slices.Concat(args, flags), at.text, at.n)
+			if len(flags) == 0 {
+				w.take()
+			}
+			b.Put("in/2.csv", threeRecords(2))
+			w.done(w.run(args...), "")
+			for _, key := range b.Keys("out/") {
+				w.write(key, b.Get(key))
+			}
+			w.take()
+			w.holds("taken", recordsOf(3))
+			w.holds("out", "")
+			if left := b.Keys("state/runs/incremental-job"); len(left) > 0 {
+				t.Errorf("left in the store: %v", left)
+			}
+		})
+		return killed
+	}
+	for _, toBucket := range []bool{false, true} {
+		t.Run(fmt.Sprint("output in the bucket=", toBucket), func(t *testing.T) {
+			t.Parallel()
+			steps := []step{{".input", 1}, {".output-", 1}, {"-entry-", 2}, {"-entry-", 3}, {"-entry-", 4}}
+			if toBucket {
+				steps = append(steps[1:], step{"copy ", 1}, step{"copy ", 3})
+			}
+			for _, at := range steps {
+				if !check(t, toBucket, at) {
+					t.Errorf("the run has no step %v", at)
+				}
+			}
+			for _, flags := range [][]string{nil, {"--overwrite"}} {
+				for n := 1; os.Getenv("BUCKET_TESTS") == "full" && check(t, toBucket, step{"", n}, flags...); {
+					n++
+				}
+			}
+		})
+	}
+}
+
+// Everything is local. The kernel kills the run when it first adds a name to a folder.
+func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{"in/0.csv": threeRecords(0)})
+	args := incrementally(append([]string{"in", "-o", "out/"}, partitioned...)...)
+	w.done(w.run(args...), "")
+	for i, name := range []string{"state/runs", "out", "out/k=0", "out/k=1", "out/k=2"} {
+		w.write(path.Join("in", fmt.Sprint(i+1, ".csv")), threeRecords(i+1))
+		folder, err := os.Open(w.path(name))
+		if err != nil {
+			t.Fatal(err)
+		}
+		const onCreate = 4 // DN_CREATE
+		killed := w.runUntilKilled(args, func(pid int) {
+			for _, call := range [][2]int{{unix.F_SETOWN, pid}, {unix.F_SETSIG, int(unix.SIGKILL)}, {unix.F_NOTIFY, onCreate}} {
+				if err == nil {
+					_, err = unix.FcntlInt(folder.Fd(), call[0], call[1])
+				}
+			}
+		})
+		if folder.Close(); err != nil {
+			t.Skipf("SKIPPED: the kernel can't signal changes of a folder: %v", err)
+		} else if !killed {
+			t.Errorf("the run has added nothing to %s", name)
+		}
+		w.take()
+		w.done(w.run(args...), "")
+		w.take()
+		w.holds("taken", recordsOf(i+2))
+		w.holds("out", "")
+	}
+	w.keepsNoJob()
+}

@@ -1,0 +1,99 @@
+//go:build unix
+
+package main_test
+
+import (
+	"bytes"
+	"compress/gzip"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+func TestExampleBackupToABucket(t *testing.T) {
+	needTool(t, "gzip", "gzip")
+	w, b := parallel(t, nil), storetest.NewBucket(t, "s3")
+	var packed bytes.Buffer
+	noise, packer := make([]byte, 300_000), gzip.NewWriter(&packed)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
+	_, _ = packer.Write(noise)
+	packer.Close()
+	files := map[string]string{
+		".hidden": "h", ".git/_refs/.deep": "d", "_SUCCESS": "", "empty": "", "noise.bin": string(noise), "a": "no newline",
+		"a.gz": packed.String(), "false.gz": "text", "t.parquet": "PAR1\x00\x00PAR1", "t.arrow": "ARROW1\x00\x00", "a.zip": "PK\x03\x04\x00",
+		"bom.csv": "\xef\xbb\xbfa,b\r\n", "utf16.txt": "\xff\xfea\x00", "t/_delta_log/00000000000000000000.json": "{}", "t/p.parquet": "PAR1",
+		"k=v/-a b+%20?*[x]{name}'\"$ä\\.": "odd", "line\nbreak\n": "\n\n",
+	}
+	for name, text := range files {
+		w.write("home/"+name, text)
+	}
+	w.env = append(b.Env(), "PATH="+filepath.Dir(millrace)+":"+os.Getenv("PATH"))
+	script := func(name string, args ...string) outcome {
+		w.program, _ = filepath.Abs("../../examples/backup/" + name)
+		return w.run(args...)
+	}
+	w.done(script("backup", "home", b.URL("ada")), "", "wrote 17 files")
+	for _, name := range []string{".git/_refs/.deep", ".git/_refs/new"} {
+		files[name] = "later"
+		w.write("home/"+name, "later")
+	}
+	w.done(script("backup", "home", b.URL("ada")), "", "wrote 2 files")
+	w.done(script("restore", b.URL("ada"), "restored"), "")
+	if got := w.tree("restored"); !maps.Equal(got, files) {
+		t.Errorf("restored:\n%.40q\nwant:\n%.40q", got, files)
+	}
+	const key = "ada/data/files/noise.bin.gz"
+	b.Put(key, strings.Replace(b.Get(key), string(noise[999:1005]), "damage", 1))
+	w.fails(script("restore", b.URL("ada"), "again", "--retries", "0"), "noise.bin.gz")
+}
+
+// The object keeps its size, and usually its time in seconds.
+func TestStoredRunsNoticeANewVersionInABucket(t *testing.T) {
+	w, b := parallel(t, nil), storetest.NewBucket(t, "gs")
+	w.env = b.Env()
+	b.PutAll(map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n"})
+	stored := []string{"run", "--store", "progress", "--slots", "1", "--retries", "0", "--command", "grep a {}", b.URL("in"), "-o", "out/"}
+	w.fails(w.run(stored...))
+	w.done(w.run(incrementally("--command", "cat", b.URL("in"), b.URL("later/*"))...), "a\nb\n")
+	b.Put("in/2.txt", "a\n")
+	w.want(w.run(stored...), 2, "", "the input has changed")
+	w.done(w.run(incrementally("--command", "cat", b.URL("in"))...), "", "skipped 1 file that has changed")
+}
+
+func TestIncrementalRunsIntoPostgres(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{"in/1.csv": "x\n1\n"})
+	server := serve(t, testservers.Postgres)
+	url := "postgres://postgres@" + server.Address + "/postgres"
+	db, err := pgx.Connect(t.Context(), url)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close(t.Context())
+	run := func(statement string, status int, want string, flags ...string) {
+		t.Helper()
+		if _, err := db.Exec(t.Context(), statement); err != nil {
+			t.Fatal(err)
+		}
+		w.want(w.run(incrementally(append(flags, "FROM input", "in", "-o", url+"?table=t")...)...), status, "")
+		var got string
+		if err := db.QueryRow(t.Context(), "SELECT string_agg(x::text, ' ' ORDER BY x) FROM t").Scan(&got); err != nil || got != want {
+			t.Errorf("the table has %q, want %q: %v", got, want, err)
+		}
+	}
+	run("", 0, "1")
+	w.write("in/2.csv", "x\n2\n")
+	run("ALTER TABLE t ADD CONSTRAINT small CHECK (x < 2)", 1, "1") // it fails after the entry
+	w.write("in/3.csv", "x\n3\n")
+	run("ALTER TABLE t DROP CONSTRAINT small", 0, "1 2 3")
+	w.write("in/1.csv", "x\n10\n")
+	run("", 0, "2 3 10", "--overwrite")
+}

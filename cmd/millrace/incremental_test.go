@@ -1,0 +1,187 @@
+//go:build unix
+
+package main_test
+
+import (
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func incrementally(args ...string) []string {
+	return append([]string{"run", "--incremental", "--store", "state"}, args...)
+}
+
+// tree returns the contents of all files below a folder, by their relative paths.
+func (w *world) tree(folder string) map[string]string {
+	files := map[string]string{}
+	_ = fs.WalkDir(os.DirFS(w.path(folder)), ".", func(name string, entry fs.DirEntry, err error) error {
+		if err == nil && !entry.IsDir() {
+			files[name] = w.read(filepath.Join(folder, name))
+		}
+		return nil // a missing folder has no files
+	})
+	return files
+}
+
+// holds checks the sorted lines of all files in an output folder, and that nothing is staged there.
+func (w *world) holds(folder, want string) {
+	w.Helper()
+	lines := strings.Fields(strings.Join(slices.Collect(maps.Values(w.tree(folder))), ""))
+	slices.Sort(lines)
+	if got, names := strings.Join(lines, " "), w.list(folder); got != want || strings.Contains(strings.Join(names, " "), "_millrace") {
+		w.Errorf("%s has %q in %v, want %q", folder, got, names, want)
+	}
+}
+
+// keepsNoJob checks that the store has only the entries of its journal.
+func (w *world) keepsNoJob() {
+	w.Helper()
+	for _, name := range w.list("state/runs") {
+		if !strings.Contains(name, "-entry-") {
+			w.Errorf("%s is left in the store", name)
+		}
+	}
+}
+
+func TestIncrementalRuns(t *testing.T) {
+	w := parallel(t, nil)
+	run := func(command string, more ...string) outcome { // the input holds the output and the store
+		return w.run(incrementally(append(more, "--command", command, ".", "-o", "out/")...)...)
+	}
+	w.done(run("cat {}"), "", "has no files yet")
+	w.write("a.txt", "a\n")
+	w.done(run("cat {}"), "", "wrote 1 file")
+	w.write("deep/b.txt", "b\n")
+	before := w.tree(".")
+	if got := run("cat {}", "--dry-run"); strings.Count(got.stdout, "cat ") != 1 || !strings.Contains(got.stdout, "b.txt") {
+		t.Errorf("the dry run: %+v", got)
+	}
+	if got := run("cat {}", "--explain", "--overwrite"); got.status != 0 || !maps.Equal(before, w.tree(".")) {
+		t.Errorf("a preview has failed, or has changed files: %+v", got)
+	}
+	w.done(run("cat {}"), "", "wrote 1 file")
+	if got := run("cat {}"); got != (outcome{stderr: "millrace: nothing new in 2 files\n"}) {
+		t.Errorf("%+v", got)
+	}
+	w.write("a.txt", "aa\n")
+	w.done(run("cat {}", "-q"), "", "skipped 1 file that has changed", "a.txt")
+	w.fails(run("false", "--overwrite", "--retries", "0"))
+	w.holds("out", "a b")
+
+	w.want(run("tr a-z A-Z"), 2, "", "the query or command has changed", "--if-changed keep")
+	w.done(run("tr a-z A-Z", "--if-changed", "keep"), "")
+	w.write("c.txt", "c\n")
+	w.done(run("tr a-z A-Z"), "")
+	w.holds("out", "C a b")
+	w.done(run("cat", "--overwrite"), "")
+	w.done(run("cat"), "", "nothing new in 3 files")
+	w.holds("out", "aa b c")
+	w.keepsNoJob()
+	if got := w.run("store", "check", "state"); got.status != 0 {
+		t.Errorf("%+v", got)
+	}
+}
+
+func TestIncrementalRefusals(t *testing.T) {
+	w := parallel(t, map[string]string{"in/a.txt": "a\n"})
+	for args, said := range map[string]string{
+		"-":                        "needs files",
+		"::: 1 2":                  "needs files",
+		"in --follow":              "--until now",
+		"in -o all.csv":            "name a folder",
+		"in -o in/":                "lies in the output folder",
+		"in -o ./":                 "--store lies in the output folder",
+		"in --store=":              "add --store",
+		"none -o out/ --overwrite": "would only delete",
+		"in -o out/ --partition-by a --overwrite-partitions": "would delete what earlier runs",
+	} {
+		w.want(w.run(incrementally(strings.Fields("--command cat "+args)...)...), 2, "", said)
+	}
+	w.want(w.run("submit", "--incremental", "--command", "cat", "in"), 2, "", "use millrace run --incremental")
+}
+
+func TestIncrementalOutputNames(t *testing.T) {
+	w := parallel(t, map[string]string{"in/x/a.txt": "a\n"})
+	args := incrementally("--command", "cat", "in/**/*.*", "-o", "out/", "--output-name", "{dir}/{stem}.out")
+	w.done(w.run(args...), "")
+	w.write("in/y/a.txt", "b\n")
+	w.done(w.run(args...), "", "wrote 1 file")
+	w.write("in/x/a.txt", "changed\n")
+	w.done(w.run(args...), "", "wrote 1 file")
+	w.write("in/x/a.log", "c\n")
+	w.want(w.run(args...), 2, "", "which an earlier run has written")
+	if got := w.tree("out"); !maps.Equal(got, map[string]string{"x/a.out": "changed\n", "y/a.out": "b\n", "_SUCCESS": ""}) {
+		t.Error(got)
+	}
+}
+
+// The joined table is larger than the new files. These lack fields, and have only whole numbers.
+func TestIncrementalQueryKeepsItsColumns(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{
+		"in/month=09/a.json": `{"id":1,"price":1.5,"tag":{"a":1,"b":2},"rare":7,"n":1}` + "\n",
+		"users.csv":          "id,name\n1,Ada\n2,Bob\n" + strings.Repeat("9,Eve\n", 100),
+	})
+	const header = "name,price,b,r,m,n\n"
+	args := incrementally("SELECT name, price, tag.b, rare + 1 AS r, typeof(month) AS m, n FROM 'users.csv' JOIN 'in/**/*.json' USING (id)")
+	w.done(w.run(args...), header+"Ada,1.5,2,8,VARCHAR,1\n")
+	w.write("in/month=10/b.json", `{"price":2,"id":2,"tag":{"a":1},"n":0.5}`+"\n")
+	w.done(w.run(args...), header+"Bob,2.0,,,VARCHAR,0.5\n", `"n" is DOUBLE now, and was BIGINT`)
+	w.write("in/month=10/c.json", "")
+	w.done(w.run(args...), header)
+	w.done(w.run(args...), "", "nothing new in 3 files")
+	w.want(w.run(incrementally("FROM '*.csv' JOIN 'in/**/*.json' USING (id)")...), 2, "", "write FROM input")
+}
+
+func TestIncrementalRunIsContinuedAndRunsAlone(t *testing.T) {
+	w := parallel(t, map[string]string{"in/a.txt": "a\n", "in/b.txt": "b\n", "broken": ""})
+	const script = `read x; echo $x >>calls
+		if [ $x = b ] && rm broken; then "$SELF" run --incremental --store state --command cat in 2>second; exit 1; fi; echo $x`
+	w.env = []string{"SELF=" + millrace}
+	args := incrementally("--slots", "1", "--retries", "0", "--batch-records", "1", "--shell", "--command", script, "in", "-o", "out/")
+	w.fails(w.run(args...), "run the same command again")
+	w.write("in/c.txt", "c\n")
+	w.done(w.run(args...), "", "continuing an earlier run")
+	w.holds("out", "a b c")
+	if calls, second := w.read("calls"), w.read("second"); calls != "a\nb\nb\nc\n" || !strings.Contains(second, "another run is using") {
+		t.Errorf("calls: %q; the second run: %s", calls, second)
+	}
+	w.keepsNoJob()
+}
+
+func TestIncrementalRetriesBadRecordsAfterLaterRuns(t *testing.T) {
+	needSQL(t)
+	needTool(t, "python3", "Python")
+	function := func(bad string) string {
+		return "def f(x):\n  assert x not in '" + bad + "'\n  return {'k': 0, 'x': x}\n"
+	}
+	for flags, want := range map[string]string{"": `{"k":0,"x":"?"}`, "--partition-by k": `{"x":"?"}`} {
+		t.Run(flags, func(t *testing.T) {
+			w := parallel(t, map[string]string{"in/1.txt": "a\nb\nc\n", "f.py": function("bc")})
+			run := func(more string, status int, letters string, said ...string) {
+				t.Helper()
+				args := strings.Fields("--python f.py:f --retries 0 --max-bad 9 in -o out/ --output-format json " + flags + more)
+				w.want(w.run(incrementally(append(args, "--columns", "k INT, x TEXT")...)...), status, "", said...)
+				var lines []string
+				for _, x := range letters {
+					lines = append(lines, strings.Replace(want, "?", string(x), 1))
+				}
+				w.holds("out", strings.Join(lines, " "))
+			}
+			run(" --overwrite", 1, "a", "--retry-bad")
+			w.write("in/2.txt", "d\n")
+			run("", 0, "ad")
+			w.write("f.py", function("c"))
+			w.write("in/3.txt", "e\n")
+			run(" --retry-bad", 1, "abde", "retrying 2 records", "remain set aside")
+			w.write("f.py", function(""))
+			run(" --retry-bad", 0, "abcde")
+			w.keepsNoJob()
+		})
+	}
+}

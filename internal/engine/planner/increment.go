@@ -1,0 +1,141 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// Increment is the part of a source that one job of an incremental run reads.
+type Increment struct {
+	// Table names the table that is the source of a job without an input.
+	Table string
+	// Files replace the source's listing.
+	Files []*pb.Fragment
+	// Folders count for the common folder in the names of output files, beside those of Files.
+	Folders []string
+	// Columns are those that earlier jobs have guessed. A few new files often show less than all files would:
+	// a field may be absent, or all prices may be whole numbers.
+	Columns []*pb.Column
+	// Guessed gets the Columns for the next job. It may be nil.
+	Guessed func(context.Context, []*pb.Column) error
+}
+
+// fragments returns a copy of the files, for the planner to complete.
+func (n *Increment) fragments() []*pb.Fragment {
+	return proto.CloneOf(&pb.Plan{Fragments: n.Files}).GetFragments()
+}
+
+// folders returns nil for a nil Increment.
+func (n *Increment) folders() []string {
+	if n == nil {
+		return nil
+	}
+	return slices.Clip(n.Folders)
+}
+
+// inheritColumns widens the guessed columns of text by those of earlier jobs. JSON also gets their fields,
+// in their order, and so does CSV without any line.
+func (p *planner) inheritColumns() {
+	if p.increment == nil {
+		return
+	}
+	var inherited []*pb.Column
+	for _, earlier := range p.increment.Columns {
+		switch c := format.Find(p.plan.GetColumns(), earlier.GetName()); {
+		case !earlier.GetGuessed(): // it is a folder's
+		case c == nil:
+			inherited = append(inherited, proto.CloneOf(earlier))
+		case c.GetGuessed():
+			p.inheritType(c, earlier)
+			inherited = append(inherited, c)
+		}
+	}
+	switch f := p.plan.GetFormat(); {
+	case len(inherited) == 0:
+	case f == pb.Format_FORMAT_JSON:
+		added := slices.DeleteFunc(p.plan.Columns, func(c *pb.Column) bool { return slices.Contains(inherited, c) })
+		p.plan.Columns = append(inherited, added...)
+	case f == pb.Format_FORMAT_CSV && len(p.detected) == 0:
+		p.plan.Columns = inherited
+	}
+}
+
+// inheritType gives a column a type that also holds the values of earlier jobs.
+func (p *planner) inheritType(c, earlier *pb.Column) {
+	switch detected := p.detected[c]; {
+	case earlier.GetEmpty():
+	case detected.Empty:
+		c.Type, c.TimeFormat, c.OrderGuessed = earlier.GetType(), earlier.TimeFormat, earlier.GetOrderGuessed()
+		c.Empty, detected.Empty = false, false
+	default:
+		if c.GetOrderGuessed() && reader.OtherOrder(c.GetTimeFormat()) == earlier.GetTimeFormat() {
+			c.TimeFormat = earlier.TimeFormat
+		}
+		if c.GetTimeFormat() == earlier.GetTimeFormat() {
+			c.OrderGuessed = c.GetOrderGuessed() && earlier.GetOrderGuessed()
+		}
+		if c.Type = unitedType(earlier.GetType(), c.GetType()); c.GetType() == "VARCHAR" {
+			c.TimeFormat, c.OrderGuessed = nil, false
+		}
+	}
+}
+
+// inheritFolderType is inheritType for a guess from the names of folders: month=09 is text, so month=10 is too.
+func (p *planner) inheritFolderType(name, guess string) string {
+	if p.increment == nil {
+		return guess
+	}
+	return unitedType(cmp.Or(format.Find(p.increment.Columns, name).GetType(), guess), guess)
+}
+
+// unitedType returns a type for the values of two guessed types; the later one if there is none. Structs get
+// the fields of both.
+func unitedType(earlier, later string) string {
+	a, b := reader.ParseNested(earlier), reader.ParseNested(later)
+	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {
+		return cmp.Or(reader.Widen(earlier, later), later)
+	}
+	for i, label := range b.Labels {
+		if at := slices.Index(a.Labels, label); at >= 0 {
+			a.Types[at] = unitedType(a.Types[at], b.Types[i])
+		} else {
+			a.Labels, a.Types = append(a.Labels, label), append(a.Types, b.Types[i])
+		}
+	}
+	return a.String()
+}
+
+// reportColumns passes the guessed columns on to the next job, and notes those whose type has changed.
+func (p *planner) reportColumns(ctx context.Context) error {
+	if p.increment == nil {
+		return nil
+	}
+	var guessed []*pb.Column
+	for _, own := range p.columns {
+		if !own.GetGuessed() && !slices.Contains(p.folders, own) {
+			continue
+		}
+		c, earlier := proto.CloneOf(own), format.Find(p.increment.Columns, own.GetName())
+		c.Empty, c.Versions = earlier.GetEmpty(), ""
+		if detected := p.detected[own]; detected != nil {
+			c.Empty = detected.Empty
+		}
+		c.Empty = c.GetEmpty() && c.GetType() == "VARCHAR"
+		if guessed = append(guessed, c); earlier != nil && earlier.GetType() != c.GetType() {
+			p.source.Note(api.ChangeNote(c.GetName(), fmt.Sprintf("is %.200s now, and was %.200s in earlier runs (--types fixes a type)", c.GetType(), earlier.GetType())))
+		}
+	}
+	if p.increment.Guessed == nil {
+		return nil
+	}
+	return p.increment.Guessed(ctx, guessed)
+}

@@ -1,0 +1,161 @@
+package runner
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/target"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/runner/history"
+	"github.com/millrace/millrace/internal/runner/journal"
+)
+
+func overwrites(to *pb.Sink) bool {
+	return to.GetFiles().GetOverwrite() || to.GetPostgres().GetOverwrite()
+}
+
+// withMode returns a copy of a sink that overwrites, or else appends.
+func withMode(to *pb.Sink, overwrite bool) *pb.Sink {
+	to = proto.CloneOf(to)
+	if files := to.GetFiles(); files != nil {
+		files.Overwrite, files.Append = overwrite, !overwrite
+	}
+	if table := to.GetPostgres(); table != nil {
+		table.Overwrite, table.Append = overwrite, !overwrite
+	}
+	return to
+}
+
+// targetOf returns the destination of a job's output, or nil for standard output. The plan may be nil.
+func targetOf(job history.Job, plan *pb.Plan) sink.Target {
+	spec := &pb.JobSpec{Sink: decode[pb.Sink](job.Sink)}
+	return target.Of(nil, nil, &pb.JobContext{JobId: job.Name, Spec: spec, Plan: plan})
+}
+
+// replaceable returns the test for the output files that the job may replace: those of its changed inputs.
+func (j *incrementalJob) replaceable(in *jobInput) func(name string) bool {
+	names := map[string]bool{}
+	if pattern := decode[pb.Sink](j.Sink).GetFiles().GetName(); pattern != "" {
+		for _, f := range in.files() {
+			names[sink.NameOf(pattern, in.Definition.InputFolder, f.Path)] = j.journal.Has(f.Path)
+		}
+	}
+	return func(name string) bool { return names[name] }
+}
+
+// saveOutput is the job's last step. It keeps the commit list for the journal's entry, which can follow only
+// when the job is done.
+func (j *incrementalJob) saveOutput(ctx context.Context, job *pb.JobContext, list *pb.CommitList) (err error) {
+	select {
+	case <-j.begun:
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	if _, err := j.savedOutput(ctx); err == nil { // the step is repeated
+		return nil
+	}
+	out := history.Output{Plan: encode(job.GetPlan()), List: encode(list)}
+	if j.whole {
+		if out.Replaces, err = j.earlierFiles(ctx, job.GetSpec().GetSink()); err != nil {
+			return err
+		}
+	}
+	return journal.Put(ctx, j.store, j.folder+outputSuffix+j.Name, out)
+}
+
+func (j *incrementalJob) savedOutput(ctx context.Context) (out history.Output, err error) {
+	err = journal.Get(ctx, j.store, j.folder+outputSuffix+j.Name, &out)
+	return out, err
+}
+
+// earlierFiles returns the output files of the job and of its earlier retries. It fails unless all of that
+// output can be replaced.
+func (j *incrementalJob) earlierFiles(ctx context.Context, to *pb.Sink) ([]string, error) {
+	const refusal = "it computes the run's whole result again, but %s: build everything again with --overwrite"
+	if table := to.GetPostgres(); table != nil && len(api.ResolvePostgres(table).GetKey()) > 0 {
+		return nil, nil
+	} else if table != nil {
+		return nil, processor.Fatal(refusal, "rows can't be replaced in a table without a key")
+	}
+	files, replaced := map[string]bool{}, []string{}
+	for object, err := range j.store.List(ctx, j.folder+outputSuffix, "") {
+		var out history.Output
+		if err == nil {
+			err = journal.Get(ctx, j.store, object.Name, &out)
+		}
+		if err != nil {
+			return nil, err
+		}
+		for _, file := range decode[pb.CommitList](out.List).GetFiles() {
+			files[location.Join(to.GetFiles().GetFolder(), file.GetName())] = true
+		}
+		replaced = append(replaced, out.Replaces...)
+	}
+	for _, path := range replaced {
+		delete(files, path)
+	}
+	for path := range files {
+		if has, err := sink.Has(ctx, nil, path); err != nil {
+			return nil, err
+		} else if !has {
+			return nil, processor.Fatal(refusal, path+" is gone, so its records would come twice")
+		}
+	}
+	return slices.Sorted(maps.Keys(files)), nil
+}
+
+// placeOutput puts a committed job's output in place.
+func placeOutput(ctx context.Context, job history.Job, out history.Output) (err error) {
+	if to := targetOf(job, decode[pb.Plan](out.Plan)); to != nil {
+		err = sink.Deliver(ctx, to, decode[pb.CommitList](out.List))
+	}
+	for i := 0; i < len(out.Replaces) && err == nil; i++ {
+		err = sink.Remove(ctx, nil, out.Replaces[i])
+	}
+	if err != nil {
+		return &unplacedError{job.Name, err}
+	}
+	return nil
+}
+
+// unplacedError means that a committed job's output is not in place.
+type unplacedError struct {
+	job   string
+	cause error
+}
+
+func (e *unplacedError) Error() string {
+	return fmt.Sprintf("the run %s is committed, but its output is not in place yet: %v\n"+
+		"Fix the cause, and run again. If the staged output was deleted, build everything again with --overwrite", e.job, e.cause)
+}
+
+// removeStaging removes the staging area of a job that has ended.
+func removeStaging(ctx context.Context, job history.Job, placed bool) error {
+	switch to := targetOf(job, nil); {
+	case to == nil:
+		return nil
+	case placed:
+		return sink.Release(ctx, to)
+	default:
+		return to.Discard(ctx)
+	}
+}
+
+// countOutput makes the summary describe the files of this commit. The counters of a retry include earlier ones.
+func (j *incrementalJob) countOutput(out history.Output) {
+	if to := decode[pb.Sink](j.Sink).GetFiles(); to != nil {
+		j.summary.Output = &pb.SavedOutput{Path: to.GetFolder()}
+		for _, file := range decode[pb.CommitList](out.List).GetFiles() {
+			j.summary.Output.Files++
+			j.summary.Output.Bytes += file.GetBytes()
+		}
+	}
+}

@@ -1,0 +1,60 @@
+package agent
+
+import (
+	"context"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+)
+
+// Increment makes a worker run one job of an incremental run. The worker stages the job's output, and the
+// run puts it in place or removes it.
+type Increment struct {
+	// Input is the part of the source that the job reads.
+	Input *planner.Increment
+	// Name and Sink replace the job's ID and sink in all attempts. The staged output therefore outlives the
+	// job, whose end removes only what is staged under its own ID.
+	Name string
+	Sink *pb.Sink
+	// Replaceable is as in sink.FileTarget.AllowReplacing.
+	Replaceable func(name string) bool
+	// Staged replaces the last step of the commit.
+	Staged func(context.Context, *pb.JobContext, *pb.CommitList) error
+
+	revised sync.Map // of contexts, by their digest
+}
+
+// revise returns the context that a job's attempts get.
+func (n *Increment) revise(job *pb.JobContext) *pb.JobContext {
+	if known, ok := n.revised.Load(job.GetDigest()); ok {
+		return known.(*pb.JobContext)
+	}
+	job = proto.CloneOf(job)
+	job.JobId, job.Retry, job.Spec.Sink = n.Name, 0, n.Sink
+	n.revised.Store(job.GetDigest(), job)
+	return job
+}
+
+// commit makes the step for one phase of a commit. For a nil Increment, that is the usual step.
+func (n *Increment) commit(to sink.Target, job *pb.JobContext, step *pb.CommitStep) processor.Step {
+	if n != nil && step.GetPhase() == pb.CommitPhase_COMMIT_PHASE_PLACE {
+		return sink.NewPlaceStep(func(ctx context.Context, list *pb.CommitList) error { return n.Staged(ctx, job, list) })
+	}
+	if folder, ok := to.(sink.FileTarget); ok && n != nil {
+		folder.AllowReplacing(n.Replaceable)
+	}
+	return sink.NewCommit(to, step)
+}
+
+// input returns nil for a nil Increment.
+func (n *Increment) input() *planner.Increment {
+	if n == nil {
+		return nil
+	}
+	return n.Input
+}

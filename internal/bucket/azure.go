@@ -110,7 +110,10 @@ func azureFailure(err error) error {
 	if resp, ok := errors.AsType[*azcore.ResponseError](err); ok {
 		return responseFailure(resp.StatusCode, resp.ErrorCode, "")
 	}
-	if login, ok := errors.AsType[*azidentity.AuthenticationFailedError](err); ok && login.RawResponse != nil {
+	if login, ok := errors.AsType[*azidentity.AuthenticationFailedError](err); ok {
+		if login.RawResponse == nil {
+			return &failure{class: unreachable, text: err.Error()}
+		}
 		return loginFailure(login.RawResponse.StatusCode, "")
 	}
 	return err

@@ -7,6 +7,7 @@ import (
 	"io"
 	"io/fs"
 	"iter"
+	"path"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -110,7 +111,8 @@ func (b *cloud) authorized(ctx context.Context, request func(client) error) (err
 // every 404 says which it is.
 func (b *cloud) checkBucket(ctx context.Context, c client, result error) error {
 	if is(result, missing) && !b.checked.Load() {
-		_, _, err := c.list(ctx, listing{prefix: b.location.Key, delimiter: "/"})
+		// Any listing shows it. This one is short, and stays inside the location that was opened.
+		_, _, err := c.list(ctx, listing{prefix: path.Join(b.location.Key, "_none")})
 		if is(err, noBucket) || is(err, missing) {
 			return &failure{class: noBucket}
 		}
@@ -208,8 +210,10 @@ func (b *cloud) Read(ctx context.Context, o Object, offset, length int64) (io.Re
 func (b *cloud) get(ctx context.Context, o Object, offset, length int64) (r response, err error) {
 	err = b.authorized(ctx, func(c client) (err error) {
 		r, err = c.get(ctx, o, offset, length)
-		// A server may check the range before the version, and Google reports an old version as missing.
-		if o.Version != "" && (is(err, pastEnd) || is(err, missing)) {
+		// A server may check the range before the version. Google reports an old version as missing, and
+		// Azure reports a missing object as changed.
+		ambiguous := is(err, pastEnd) || is(err, missing) || is(err, changed)
+		if ambiguous && o.Version != "" {
 			if now, _, err := c.stat(ctx, o.Key); err != nil {
 				return err
 			} else if now.Version != o.Version {

@@ -120,6 +120,9 @@ func classify(err error) *failure {
 	if errors.Is(err, http.ErrSchemeMismatch) {
 		return &failure{class: refused, text: "the server doesn't use TLS: begin its address with http://"}
 	}
+	if strings.HasPrefix(err.Error(), "failed to parse Location header") { // net/http has no type for this
+		return &failure{class: refused, text: "the server redirects to an invalid URL"}
+	}
 	if op, ok := errors.AsType[*net.OpError](err); ok && (op.Op == "dial" || op.Op == "proxyconnect") {
 		return &failure{class: unreachable, text: err.Error()}
 	}

@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"math"
 	"strings"
+	"sync"
 )
 
 // response is a successful answer to a GET.
@@ -52,9 +53,12 @@ func unquote(etag string) string { return strings.Trim(etag, `"`) }
 
 // reader reads a range of one version of an object. If the connection breaks, it asks for the rest.
 type reader struct {
-	ctx         context.Context
-	server      *server
-	get         getter
+	ctx    context.Context
+	server *server
+	get    getter
+	cancel context.CancelFunc
+
+	mu          sync.Mutex // Close may interrupt a Read
 	object      Object
 	offset, end int64         // the bytes still to read
 	body        io.ReadCloser // nil after a break
@@ -62,11 +66,16 @@ type reader struct {
 }
 
 func (s *server) read(ctx context.Context, get getter, o Object, offset, length int64) (io.ReadCloser, error) {
-	r := &reader{ctx: ctx, server: s, get: get, object: o, offset: offset, end: unknownEnd}
+	if o.Version == "" {
+		o.Size = 0 // it may be that of another version
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	r := &reader{ctx: ctx, cancel: cancel, server: s, get: get, object: o, offset: offset, end: unknownEnd}
 	if length >= 0 && length < unknownEnd-offset {
 		r.end = offset + length
 	}
 	if err := s.retry(ctx, o.Key, r.open); err != nil {
+		cancel()
 		return nil, err
 	}
 	return r, nil
@@ -79,7 +88,7 @@ func (r *reader) open() error {
 		length = -1
 	}
 	resp, err := r.get(r.ctx, r.object, r.offset, length)
-	if is(err, pastEnd) {
+	if is(err, pastEnd) && r.offset >= r.object.Size {
 		r.end = r.offset
 		return nil
 	} else if err != nil {
@@ -101,6 +110,8 @@ func (r *reader) open() error {
 
 // Read implements io.Reader. Each call has its own retries, so a long read survives any number of breaks.
 func (r *reader) Read(p []byte) (n int, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	if r.err == nil && r.offset < r.end {
 		r.err = r.server.retry(r.ctx, r.object.Key, func() (err error) {
 			n, err = r.readOnce(p)
@@ -125,7 +136,7 @@ func (r *reader) readOnce(p []byte) (int, error) {
 	if err != nil {
 		r.closeBody()
 	}
-	if err == io.EOF && r.end == unknownEnd {
+	if err == io.EOF && r.end == unknownEnd && r.offset >= r.object.Size {
 		r.end = r.offset
 	}
 	if n > 0 || r.offset == r.end {
@@ -141,8 +152,11 @@ func (r *reader) closeBody() {
 	}
 }
 
-// Close ends the request. To interrupt a Read, cancel the context.
+// Close ends the request.
 func (r *reader) Close() error {
+	r.cancel()
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	r.closeBody()
 	r.err = fs.ErrClosed
 	return nil

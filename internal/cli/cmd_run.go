@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/cli/early"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
@@ -243,6 +244,7 @@ func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptio
 		return err
 	}
 	o.Functions, o.Version, o.Logger, o.AllowBad = a.functions, Version, a.logger(r.bar), job.report.allowBad
+	bucket.SetLogger(o.Logger)
 	limitProcessMemory(job.Spec, o.MemoryBytes)
 	return runner.Run(ctx, job.Spec, o.Local, r.runnerOptions())
 }

@@ -4,6 +4,7 @@ import (
 	"io"
 	"log/slog"
 
+	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
@@ -44,6 +45,7 @@ func (a *app) logger(to io.Writer) *slog.Logger { return slog.New(a.logHandler(t
 func (a *app) processLogger() (_ *slog.Logger, flush func()) {
 	queue := telemetry.NewLogQueue(a.stderr, a.logHandler)
 	logger := queue.Logger()
+	bucket.SetLogger(logger)
 	for _, warning := range a.unknownVariables() {
 		logger.Warn(warning)
 	}

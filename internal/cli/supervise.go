@@ -7,6 +7,7 @@ import (
 	"os"
 	"runtime/debug"
 
+	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/temp"
@@ -103,6 +104,7 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	defer log.Close()
 	c := s.Worker
 	c.Logger, c.Functions, c.OpenStore, c.Supervisor = log.Logger(), a.functions, open.Store, child
+	bucket.SetLogger(c.Logger)
 	if c.Ports, err = gossip.Inherit(child.Files); err != nil {
 		return failed(err)
 	}

@@ -1,0 +1,156 @@
+package bucket
+
+import (
+	"errors"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"strings"
+	"testing"
+	"time"
+)
+
+// secret must appear in no error.
+const secret = "hunter2"
+
+// isolate hides the credentials and settings of the user who runs the test.
+func isolate(t *testing.T) {
+	for _, pair := range os.Environ() {
+		name, _, _ := strings.Cut(pair, "=")
+		switch prefix, _, _ := strings.Cut(name, "_"); prefix {
+		case "AWS", "AZURE", "GOOGLE", "STORAGE":
+			t.Setenv(name, "")
+		}
+	}
+	t.Setenv("AWS_CONFIG_FILE", os.DevNull)
+	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", os.DevNull)
+	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
+}
+
+func ok(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func open(t *testing.T, url string) Bucket {
+	t.Helper()
+	l, settings, err := ParseSettings(url)
+	ok(t, err)
+	b, err := Open(l, settings)
+	ok(t, err)
+	return b
+}
+
+// serve starts a server, and returns its URL.
+func serve(t *testing.T, handle http.HandlerFunc) string {
+	s := httptest.NewServer(handle)
+	t.Cleanup(s.Close)
+	return s.URL
+}
+
+// serveObject answers a GET or a HEAD as all clouds do.
+func serveObject(w http.ResponseWriter, r *http.Request, content string) {
+	w.Header().Set("ETag", `"`+content+`"`)
+	if span := r.Header.Get("X-Ms-Range"); span != "" {
+		r.Header.Set("Range", span)
+	}
+	http.ServeContent(w, r, "", time.Unix(1e9, 0), strings.NewReader(content))
+}
+
+func content(t *testing.T, b Bucket, o Object, offset, length int64) (string, error) {
+	r, err := b.Read(t.Context(), o, offset, length)
+	if err != nil {
+		return "", err
+	}
+	defer r.Close()
+	data, err := io.ReadAll(r)
+	return string(data), err
+}
+
+func keys(t *testing.T, b Bucket, prefix, after string, oneLevel bool) (keys []string, err error) {
+	for o, err := range b.List(t.Context(), prefix, after, oneLevel) {
+		if err != nil {
+			return keys, err
+		}
+		keys = append(keys, o.Key)
+	}
+	return keys, nil
+}
+
+// tryReading returns the errors of Stat, Read and List for the key "a".
+func tryReading(t *testing.T, b Bucket) (errs [3]error) {
+	_, errs[0] = b.Stat(t.Context(), "a")
+	_, errs[1] = content(t, b, Object{Key: "a"}, 0, -1)
+	_, errs[2] = keys(t, b, "a", "", false)
+	return errs
+}
+
+func wantContent(t *testing.T, b Bucket, o Object, offset, length int64, want string) {
+	t.Helper()
+	if got, err := content(t, b, o, offset, length); err != nil || got != want {
+		t.Errorf("%q, %d bytes from %d: got %.40q, %v; want %.40q", o.Key, length, offset, got, err, want)
+	}
+}
+
+func wantRanges(t *testing.T, b Bucket, o Object, whole string) {
+	t.Helper()
+	size := int64(len(whole))
+	for _, offset := range []int64{0, 3, size, size + 5} {
+		rest := whole[min(offset, size):]
+		wantContent(t, b, o, offset, -1, rest)
+		for _, length := range []int{0, 2, 1000} {
+			wantContent(t, b, o, offset, int64(length), rest[:min(length, len(rest))])
+		}
+	}
+}
+
+func wantError(t *testing.T, err, kind error, texts ...string) {
+	t.Helper()
+	if failed, isError := errors.AsType[*Error](err); !isError || failed.Kind != kind {
+		t.Errorf("got %#v, want an *Error of the kind %q", err, kind)
+		return
+	}
+	for _, text := range texts {
+		if !strings.Contains(err.Error(), text) {
+			t.Errorf("%q lacks %q", err, text)
+		}
+	}
+	if strings.Contains(err.Error(), secret) {
+		t.Errorf("%q holds a secret", err)
+	}
+}
+
+func TestParseSettings(t *testing.T) {
+	l, s, err := ParseSettings("s3://logs/a b+%41?region=r&profile=p&endpoint=http://h:1")
+	if got := strings.Join([]string{l.Bucket, l.Key, s.Region, s.Profile, s.Endpoint}, "|"); err != nil || got != "logs|a b+%41|r|p|http://h:1" {
+		t.Errorf("got %s, %v", got, err)
+	}
+	for _, url := range []string{
+		"ftp://a", "s3://", "s3://..", "gs://a?region=r", "s3://a:hunter2@b", "s3://a:hunter2/x@b", "az://a?sig=hunter2",
+		"s3://a?endpoint=http://a:hunter2@b", "az://a?endpoint=https://b?sig=hunter2", "https://a/b?hunter2", "s3://a?region=%hunter2",
+	} {
+		if _, _, err := ParseSettings(url); err == nil || strings.Contains(err.Error(), secret) {
+			t.Errorf("%s: got %v, want an error without the secret", url, err)
+		}
+	}
+}
+
+// The emulators can't be made to return most of these errors.
+func TestClassesOfResponses(t *testing.T) {
+	for _, c := range []struct {
+		status int
+		code   string
+		want   class
+	}{
+		{409, "ConditionalRequestConflict", transient}, {400, "RequestTimeout", transient}, {200, "InternalError", transient},
+		{503, "ServerBusy", transient}, {429, "", transient}, {501, "NotImplemented", refused}, {409, "ContainerBeingDeleted", refused},
+		{404, "NoSuchUpload", refused}, {404, "BlobNotFound", missing}, {412, "ConditionNotMet", changed}, {401, "", badCredentials},
+	} {
+		if got := responseFailure(c.status, c.code, "").class; got != c.want {
+			t.Errorf("%+v: got the class %d", c, got)
+		}
+	}
+}

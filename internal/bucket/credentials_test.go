@@ -1,0 +1,216 @@
+package bucket
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/pem"
+	"fmt"
+	"io"
+	"io/fs"
+	"log"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+func writeFile(t *testing.T, path, content string) string {
+	ok(t, os.MkdirAll(filepath.Dir(path), 0o700))
+	ok(t, os.WriteFile(path, []byte(content), 0o700))
+	return path
+}
+
+func tempFile(t *testing.T, content string) string {
+	return writeFile(t, filepath.Join(t.TempDir(), "file"), content)
+}
+
+func serveTLS(t *testing.T, handle http.HandlerFunc) *httptest.Server {
+	longtest.Skip(t)
+	isolate(t)
+	s := httptest.NewUnstartedServer(handle)
+	s.Config.ErrorLog = log.New(io.Discard, "", 0)
+	s.StartTLS()
+	t.Cleanup(s.Close)
+	return s
+}
+
+// serveAllHosts answers the https requests of all buckets that the test opens.
+func serveAllHosts(t *testing.T, handle http.HandlerFunc) {
+	s, old := serveTLS(t, handle), connections
+	t.Cleanup(func() { connections = old })
+	connections = &http.Transport{
+		TLSClientConfig: &tls.Config{InsecureSkipVerify: true},
+		DialContext: func(context.Context, string, string) (net.Conn, error) {
+			return net.Dial("tcp", s.Listener.Addr().String())
+		},
+	}
+}
+
+// whoAsks serves an object that holds the request's token, or its AWS key and region.
+func whoAsks(w http.ResponseWriter, r *http.Request) {
+	who := regexp.MustCompile(`.*Credential=(\w+)/\d+/([\w-]+).*`).ReplaceAllString(r.Header.Get("Authorization"), "$1 in $2")
+	if strings.HasPrefix(who, "expired") {
+		s3Error(w, 400, "ExpiredToken")
+	} else {
+		serveObject(w, r, who)
+	}
+}
+
+func wantAnswers(t *testing.T, b Bucket, answers ...string) {
+	t.Helper()
+	for _, want := range answers {
+		wantContent(t, b, Object{Key: "a"}, 0, -1, want)
+	}
+}
+
+func TestAddressesOfBuckets(t *testing.T) {
+	serveAllHosts(t, func(w http.ResponseWriter, r *http.Request) { serveObject(w, r, r.Host+r.URL.Path) })
+	t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sig=1")
+	for url, want := range map[string]string{
+		"s3://logs?region=eu-west-1":             "logs.s3.dualstack.eu-west-1.amazonaws.com/a",
+		"s3://with.dots":                         "s3.dualstack.us-east-1.amazonaws.com/with.dots/a",
+		"s3://logs?endpoint=https://own.example": "own.example/logs/a",
+		"az://logs?account=firm":                 "firm.blob.core.windows.net/logs/a",
+	} {
+		wantAnswers(t, open(t, url), want)
+	}
+}
+
+func TestAWSProfiles(t *testing.T) {
+	serveAllHosts(t, whoAsks)
+	// Each run issues another key, which is about to expire.
+	process := tempFile(t, `printf x >>"$0.runs"; printf '{"Version": 1, "AccessKeyId": "%s", "SecretAccessKey": "s", "Expiration": "`+
+		time.Now().UTC().Add(renewalMargin/2).Format(time.RFC3339)+`"}' $(cat "$0.runs")`)
+	t.Setenv("AWS_ENDPOINT_URL_STS", serve(t, func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, `<AssumeRoleResponse><AssumeRoleResult><Credentials><AccessKeyId>assumed</AccessKeyId><SecretAccessKey>s</SecretAccessKey>
+			<SessionToken>t</SessionToken><Expiration>2100-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleResult></AssumeRoleResponse>`)
+	}))
+	t.Setenv("AWS_CONFIG_FILE", tempFile(t, `
+[profile plain]
+aws_access_key_id = plain
+aws_secret_access_key = s
+region = eu-west-3
+[profile role]
+role_arn = arn:aws:iam::123456789012:role/reader
+source_profile = plain
+[profile process]
+credential_process = sh `+process+`
+[profile broken]
+credential_process = echo `+secret+`
+[profile sso]
+sso_start_url = https://never-logged-in.example
+sso_region = us-east-1
+sso_account_id = 1
+sso_role_name = reader
+`))
+	t.Setenv("AWS_PROFILE", "plain")
+	wantAnswers(t, open(t, "s3://logs"), "plain in eu-west-3")
+	t.Setenv("AWS_ACCESS_KEY_ID", "environment")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", secret)
+	wantAnswers(t, open(t, "s3://logs?region=eu-west-1"), "environment in eu-west-1")
+	wantAnswers(t, open(t, "s3://logs?profile=role"), "assumed in us-east-1")
+	wantAnswers(t, open(t, "s3://logs?profile=process"), "x in us-east-1", "xx in us-east-1")
+	for profile, kind := range map[string]error{"broken": fs.ErrPermission, "sso": fs.ErrPermission, "absent": ErrRefused} {
+		_, err := open(t, "s3://logs?profile="+profile).Stat(t.Context(), "a")
+		wantError(t, err, kind)
+	}
+}
+
+func TestARenewedFileOfCredentialsIsRead(t *testing.T) {
+	serveAllHosts(t, whoAsks)
+	const profile = "[default]\naws_secret_access_key = s\naws_access_key_id = "
+	path := tempFile(t, profile+"expired")
+	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", path)
+	b := open(t, "s3://logs")
+	_, err := b.Stat(t.Context(), "a")
+	wantError(t, err, fs.ErrPermission, "ExpiredToken")
+	writeFile(t, path, profile+"renewed")
+	wantAnswers(t, b, "renewed in us-east-1")
+}
+
+func TestTheMachinesRoleIsOptional(t *testing.T) {
+	var private atomic.Bool
+	serveAllHosts(t, func(w http.ResponseWriter, r *http.Request) {
+		if private.Load() && r.Header.Get("Authorization") == "" {
+			s3Error(w, 403, "AccessDenied")
+		} else {
+			whoAsks(w, r)
+		}
+	})
+	awake := make(chan struct{})
+	t.Setenv("AWS_EC2_METADATA_DISABLED", "false")
+	t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", serve(t, func(w http.ResponseWriter, r *http.Request) {
+		<-awake
+		w.Header().Set("X-Aws-Ec2-Metadata-Token-Ttl-Seconds", "300")
+		if strings.HasSuffix(r.URL.Path, "/role") {
+			fmt.Fprint(w, `{"Code": "Success", "AccessKeyId": "machine", "SecretAccessKey": "s", "Expiration": "2100-01-01T00:00:00Z"}`)
+		} else {
+			fmt.Fprint(w, "role")
+		}
+	}))
+	b := open(t, "s3://logs")
+	wantAnswers(t, b, "")
+	close(awake)
+	private.Store(true)
+	for range 10 { // a busy machine may miss metadataTimeout
+		b.Stat(t.Context(), "a") //nolint:errcheck // the next request is checked
+	}
+	wantAnswers(t, b, "machine in us-east-1")
+}
+
+func TestGoogleTokensAreRenewed(t *testing.T) {
+	serveAllHosts(t, whoAsks)
+	var issued atomic.Int64
+	tokens := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		if n := issued.Add(1); n <= 2 {
+			fmt.Fprintf(w, `{"access_token": "%d", "expires_in": 1}`, n)
+		} else {
+			w.WriteHeader(http.StatusBadRequest)
+			fmt.Fprint(w, `{"error": "invalid_grant"}`)
+		}
+	})
+	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", tempFile(t, fmt.Sprintf(`{"type": "authorized_user", "refresh_token": %q, "token_uri": %q}`, secret, tokens)))
+	wantAnswers(t, open(t, "gs://logs"), "Bearer 1", "Bearer 2")
+	_, err := open(t, "gs://logs").Stat(t.Context(), "a")
+	wantError(t, err, fs.ErrPermission, "invalid_grant", "gcloud auth")
+	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", tempFile(t, secret))
+	_, err = open(t, "gs://logs").Stat(t.Context(), "a")
+	wantError(t, err, fs.ErrPermission, "no valid key file")
+}
+
+func TestAzureLoginIsOptional(t *testing.T) {
+	serveAllHosts(t, whoAsks)
+	programs := t.TempDir()
+	t.Setenv("PATH", programs)
+	t.Setenv("AZURE_TOKEN_CREDENTIALS", "AzureCLICredential")
+	t.Setenv("AZURE_STORAGE_ACCOUNT", "other")
+	t.Setenv("AZURE_STORAGE_KEY", "b3RoZXI=")
+	wantAnswers(t, open(t, "az://logs?account=firm"), "")
+	writeFile(t, filepath.Join(programs, "az"), "#!/bin/sh\n"+`echo '{"accessToken": "user", "expires_on": 4000000000}'`)
+	wantAnswers(t, open(t, "az://logs?account=firm"), "Bearer user")
+}
+
+func TestCertificates(t *testing.T) {
+	s := serveTLS(t, digits)
+	t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sig="+secret)
+	for _, prefix := range []string{"", "s3://logs?endpoint=", "az://logs?account=a&endpoint="} {
+		_, err := open(t, prefix+s.URL).Stat(t.Context(), "a")
+		wantError(t, err, ErrRefused, "SSL_CERT_FILE")
+		_, err = open(t, prefix+strings.Replace(serve(t, digits), "http", "https", 1)).Stat(t.Context(), "a")
+		wantError(t, err, ErrRefused, "doesn't use TLS")
+	}
+	t.Setenv("AWS_CA_BUNDLE", tempFile(t, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}))))
+	for _, profile := range []string{"[default]\n", "[default]\nservices = own\n[services own]\ns3 =\n  "} {
+		t.Setenv("AWS_CONFIG_FILE", tempFile(t, profile+"endpoint_url = "+s.URL))
+		wantAnswers(t, open(t, "s3://logs"), "0123456789")
+	}
+}

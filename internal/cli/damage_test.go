@@ -148,7 +148,7 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 			}
 			object := samples[len(samples)-1]
 			content, err := os.ReadFile(filepath.Join(intact, object))
-			w := &world{t, all.dir, all.temp}
+			w := &world{T: t, dir: all.dir, temp: all.temp}
 			want := kind.read(w, w.copyStore(intact))
 			if err != nil || want.status != 0 || want.stdout == "" {
 				t.Fatalf("the intact store: status %d, %s %v", want.status, want.stderr, err)
@@ -156,7 +156,7 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 			refused := false
 			for _, at := range []int{3, len(content) / 2, len(content) - 1} {
 				t.Run(fmt.Sprint("byte ", at), func(t *testing.T) {
-					w := &world{t, all.dir, all.temp}
+					w := &world{T: t, dir: all.dir, temp: all.temp}
 					store, changed := w.copyStore(intact), slices.Clone(content)
 					changed[at] ^= 1
 					if err := os.WriteFile(filepath.Join(store, object), changed, 0o600); err != nil {

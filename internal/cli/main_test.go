@@ -55,6 +55,7 @@ type world struct {
 	*testing.T
 	dir  string
 	temp string
+	env  []string // more variables for the processes
 }
 
 // newWorld is like newSerialWorld, and also marks the test as parallel.
@@ -67,7 +68,7 @@ func newWorld(t *testing.T, files map[string]string) *world {
 // newSerialWorld creates a world with the given files. The test fails if a process leaves temporary files.
 func newSerialWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
-	w := &world{t, awkward.Folder(t), t.TempDir()}
+	w := &world{T: t, dir: awkward.Folder(t), temp: t.TempDir()}
 	for name, text := range files {
 		path := filepath.Join(w.dir, name)
 		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
@@ -101,6 +102,7 @@ func (w *world) command(args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, self, args...)
 	cmd.Dir = w.dir
 	cmd.Env = append(os.Environ(), actAsMillrace+"=1", "MILLRACE_SAVE_AFTER=1h", "TZ="+awkward.Zone, "TMPDIR="+w.temp, "XDG_CONFIG_HOME="+filepath.Join(w.dir, "config"), "XDG_STATE_HOME="+filepath.Join(w.dir, "state"))
+	cmd.Env = append(cmd.Env, w.env...)
 	return cmd
 }
 

@@ -99,7 +99,7 @@ func (j *Job) retryFrom(stages []*Stage) int {
 // undoSetAside marks the set-aside ranges of each scan as not done. Stages that depend on other
 // stages run again in full. With a new spec, the job is also planned again.
 //
-// A new spec names another output folder. That folder gets the whole result if the job Combines, and
+// A new spec names the retry's output folder. That folder gets the whole result if the job Combines, and
 // otherwise only the results of the retried records.
 func (j *Job) undoSetAside(spec []byte) {
 	old, whole, gone := slices.Clone(j.Stages), j.Combines(), slices.Clone(j.Broken.List)
@@ -136,6 +136,9 @@ func (g *Stage) undo(committed bool) *Stage {
 	again.Letters.List = slices.Clone(g.Letters.List)
 	again.Front, again.Records, again.Bytes = 0, 0, 0
 	again.Sum = plan.Minus(g.Sum, g.AsideSum)
+	if committed && again.Sum.GetFilesOut() > 0 { // a retry reports only its own files
+		again.Sum.FilesOut, again.Sum.BytesOut = 0, 0
+	}
 	for _, x := range g.Done.List {
 		switch {
 		case g.Aside.Overlaps(x.From, x.To):

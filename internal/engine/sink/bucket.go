@@ -76,11 +76,18 @@ func (f *bucketFolder) Check(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if first := f.entryOf(o.Key); first != f.hidden() {
+		if first := f.entryOf(o.Key); !f.isOwnStaging(first) {
 			return f.notEmpty(first)
 		}
 	}
 	return nil
+}
+
+// isOwnStaging reports whether an entry is this job's staging folder, or that of its earlier start, which another
+// worker may still be removing.
+func (f *bucketFolder) isOwnStaging(entry string) bool {
+	own, _, _ := strings.Cut(f.hidden(), retryInfix)
+	return entry == own || strings.HasPrefix(entry, own+retryInfix)
 }
 
 // entryOf returns the first name of a key below the folder.
@@ -156,6 +163,7 @@ func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits
 	if err := f.checkMarker(ctx); err != nil {
 		return nil, err
 	}
+	attempt += "-" + rand.Text()[:8] // a job that was started anew repeats its attempts' names, and Create replaces nothing
 	return f.newWriter(newUploader(ctx, f.bucket, f.staged("")), worker, attempt, splits)
 }
 

@@ -15,6 +15,8 @@ import (
 const (
 	// stagingPrefix begins the staging folder's name. Readers of data folders skip such names.
 	stagingPrefix = "_millrace-"
+	// retryInfix stands between a job's ID and its retry number.
+	retryInfix = "-retry-"
 	// SuccessMark is the file that appears once all output files are in place. It is empty, because Polars
 	// would read it as data otherwise. It also begins the name of a job's receipt: see layout.receipt.
 	SuccessMark = "_SUCCESS"
@@ -65,7 +67,7 @@ type layout struct {
 func layoutOf(job *pb.JobContext) layout {
 	files, name := job.GetSpec().GetSink().GetFiles(), job.GetJobId()
 	if n := job.GetRetry(); n > 0 { // a retry's cleanup must not touch the next retry's files
-		name = fmt.Sprintf("%s-retry-%d", name, n)
+		name += fmt.Sprint(retryInfix, n)
 	}
 	return layout{
 		path:        files.GetFolder(),

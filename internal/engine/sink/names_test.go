@@ -111,3 +111,12 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 	}
 	w.Abandon()
 }
+
+func TestNamesAfterURLs(t *testing.T) {
+	for other, want := range map[string]string{"s3://b/x/z": "y/a.csv", "s3://b/z": "x/y/a.csv", "s3://b2/z": "b/x/y/a.csv", "/z": "b/x/y/a.csv"} {
+		f, both := in("j", "", &pb.FileSink{Name: "{dir}/{name}"}), []*pb.Fragment{{Path: "s3://b/x/y/a.csv"}, {Path: other}}
+		if _, err := f.NameAfter(both); err != nil || f.nameOf(both[0]) != want {
+			t.Errorf("with %s: %s, %v", other, f.nameOf(both[0]), err)
+		}
+	}
+}

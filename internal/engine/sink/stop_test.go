@@ -259,3 +259,37 @@ func visible(t *testing.T, path string) string {
 	names := strings.Fields(tree(t, path))
 	return strings.Join(slices.DeleteFunc(names, func(name string) bool { return strings.Contains(name, stagingPrefix) }), " ")
 }
+
+// An append that is killed adds all of its files when it is repeated, and all or none when it is given up. Another
+// job appends in between.
+func TestAnAppendIsKilledAnywhere(t *testing.T) {
+	const own, others = "part-j-00000.csv=a part-j-00001.csv=b ", "part-k-00000.csv=a part-k-00001.csv=b "
+	for _, repeated := range []bool{true, false} {
+		for at, died := 0, true; died; at++ {
+			w := &world{T: t, sink: &pb.FileSink{Folder: inMemory(t) + "/out", Append: true}}
+			w.f, w.list = w.job("j")
+			other, list := w.job("k")
+			died = w.dies(at)
+			must(t, other.Place(t.Context(), list))
+			if repeated {
+				must(t, w.place(w.f.roots))
+			}
+			must(t, w.f.Discard(t.Context()))
+			if got := strings.TrimPrefix(tree(t, w.f.path), "_SUCCESS= "); got != own+others && (repeated || got != others) {
+				t.Errorf("killed at change %d, repeated %v: there are %s", at, repeated, got)
+			}
+		}
+	}
+}
+
+func TestAnAppendReplacesNoFile(t *testing.T) {
+	w := &world{T: t, sink: &pb.FileSink{Folder: inMemory(t), Append: true, Name: "{name}"}}
+	f, list := w.job("j")
+	fill(t, f.path, "a", "b", SuccessMark)
+	if _, err := f.List(t.Context(), list.Files); !isOf(err, fatal) {
+		t.Errorf("listed: %v", err)
+	}
+	if err := f.Place(t.Context(), list); !isOf(err, fatal) {
+		t.Errorf("placed: %v", err)
+	}
+}

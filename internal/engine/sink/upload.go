@@ -108,11 +108,10 @@ func (u *uploader) end() (int64, error) {
 	u.start, u.stream = nil, nil
 	u.ending.Go(func() {
 		defer u.budget.Release(share)
-		// Only this attempt has the key. If it is taken, a request was repeated after its answer was lost.
 		if stream != nil {
-			u.failed(existingIsNil(stream.Close()))
+			u.failed(stream.Close())
 		} else {
-			u.failed(existingIsNil(u.bucket.Create(u.ctx, key, bytes.NewReader(start))))
+			u.failed(u.bucket.Create(u.ctx, key, bytes.NewReader(start)))
 		}
 	})
 	return u.size, nil

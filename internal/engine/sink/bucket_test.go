@@ -1,0 +1,291 @@
+package sink
+
+import (
+	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+// commitCase is a commit of two files to the folder out.
+type commitCase struct {
+	sink *pb.FileSink
+	old  string // the keys before it, each with the content "old"
+	want string
+}
+
+var commitCases = map[string]commitCase{
+	"new": {&pb.FileSink{}, "out2/x", "out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out2/x=old"},
+	"overwrite": {&pb.FileSink{Overwrite: true}, "out/_SUCCESS out/a+%20 out/deep/x out2/x",
+		"out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out2/x=old"},
+	"overwrite, named": {&pb.FileSink{Overwrite: true, Name: "{name}"}, "out/_SUCCESS out/a out/y", "out/_SUCCESS= out/_SUCCESS-j= out/a=j out/b=j"},
+	"append":           {&pb.FileSink{Append: true}, "out/_SUCCESS out/x", "out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out/x=old"},
+	"append, named":    {&pb.FileSink{Append: true, Name: "{name}"}, "out/_SUCCESS out/x", "out/_SUCCESS= out/a=j out/b=j out/x=old"},
+	"partitions": {&pb.FileSink{OverwritePartitions: true, PartitionBy: []string{"k"}}, "out/_SUCCESS out/k=1/x out/k=10/x",
+		"out/_SUCCESS= out/k=1/part-j-00000.csv=j out/k=10/x=old out/k=2/part-j-00001.csv=j"},
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// site is a commit of the job j that is about to be placed in a bucket.
+type site struct {
+	*testing.T
+	commitCase
+	bucket  bucket.Bucket
+	objects func() map[string]string
+	before  string // the contents before the job
+	f       *bucketFolder
+	list    *pb.CommitList
+}
+
+func siteInMemory(t *testing.T, c commitCase) *site {
+	m := &mapBucket{objects: map[string]string{}}
+	return newSite(t, c, m, m.snapshot)
+}
+
+func newSite(t *testing.T, c commitCase, b bucket.Bucket, objects func() map[string]string) *site {
+	s := &site{T: t, commitCase: c, bucket: b, objects: objects}
+	for key := range strings.FieldsSeq(c.old) {
+		content := "old"
+		if strings.HasSuffix(key, SuccessMark) {
+			content = ""
+		}
+		must(t, b.Create(t.Context(), key, strings.NewReader(content)))
+	}
+	s.before = s.contents()
+	s.f, s.list = s.stage("j", c.sink)
+	return s
+}
+
+// stage runs a job, one of whose attempts loses, up to its commit list.
+func (s *site) stage(job string, to *pb.FileSink) (_ *bucketFolder, list *pb.CommitList) {
+	f := &bucketFolder{layout: in(job, "", to).layout, bucket: s.bucket, prefix: "out/"}
+	marker, err := f.Mark(s.Context())
+	must(s.T, err)
+	f.marker, f.path = marker, "s3://lake/out"
+	written(s.T, f, "a", "lost")
+	if len(to.GetPartitionBy()) > 0 {
+		return f, listed(s.T, f, partitionFiles(s.T, f, job, "k=1", "k=2")...)
+	}
+	return f, listed(s.T, f, written(s.T, f, "a", job), written(s.T, f, "b", job))
+}
+
+func (s *site) contents() string {
+	all := s.objects()
+	keys := slices.Sorted(maps.Keys(all))
+	for i, key := range keys {
+		keys[i] += "=" + all[key]
+	}
+	return strings.Join(keys, " ")
+}
+
+func (s *site) holds(want string, at int) {
+	s.Helper()
+	if got := s.contents(); got != want {
+		s.Fatalf("at request %d: the bucket holds %q, want %q", at, got, want)
+	}
+}
+
+// pausing returns the job's folder on a worker that calls pause before a request, counted from 0. An error fails
+// that request and all later ones.
+func (s *site) pausing(at int, reached *bool, pause func() error) *bucketFolder {
+	var mu sync.Mutex
+	var err error
+	f := *s.f
+	f.bucket = hooked{s.bucket, func() error {
+		mu.Lock()
+		defer mu.Unlock()
+		if at--; at == -1 {
+			*reached, err = true, pause()
+		}
+		return err
+	}}
+	return &f
+}
+
+func die() error { return bucket.ErrUnavailable }
+
+// mishaps each disturb a commit at one request, and report whether it had that many.
+var mishaps = map[string]func(s *site, at int) (reached bool){
+	"killed and repeated": func(s *site, at int) (reached bool) {
+		s.pausing(at, &reached, die).Place(s.Context(), s.list)
+		for range 2 {
+			must(s.T, s.f.Place(s.Context(), s.list))
+			s.holds(s.want, at)
+		}
+		return reached
+	},
+	"given up": func(s *site, at int) (reached bool) {
+		s.pausing(at, &reached, die).Place(s.Context(), s.list)
+		_, decided := s.objects()[s.f.staged(s.f.verdictName())]
+		for n, killed := 0, true; killed; n++ { // the cleanup is killed too, later each time
+			killed = false
+			s.pausing(n, &killed, die).Discard(s.Context())
+		}
+		if got := s.contents(); reached && !decided {
+			s.holds(s.before, at)
+		} else if strings.Count(got, "=j") != 2 || strings.Contains(got, stagingPrefix) {
+			s.Fatalf("at request %d, after the verdict: the bucket holds %q", at, got)
+		}
+		return reached
+	},
+	"discarded meanwhile": func(s *site, at int) (reached bool) {
+		err := s.pausing(at, &reached, func() error { return s.f.Discard(s.Context()) }).Place(s.Context(), s.list)
+		must(s.T, s.f.Discard(s.Context()))
+		if err == nil {
+			s.holds(s.want, at)
+		} else if strings.Count(s.contents(), "=j") != 2 {
+			s.holds(s.before, at)
+		}
+		return reached
+	},
+	"overtaken by another worker": func(s *site, at int) (reached bool) {
+		must(s.T, s.pausing(at, &reached, func() error { return s.f.Place(s.Context(), s.list) }).Place(s.Context(), s.list))
+		s.holds(s.want, at)
+		return reached
+	},
+	"overwritten by another job": func(s *site, at int) (reached bool) {
+		s.pausing(at, &reached, func() error {
+			f, list := s.stage("k", &pb.FileSink{Overwrite: true, Name: "{name}"})
+			return f.Place(s.Context(), list)
+		}).Place(s.Context(), s.list)
+		must(s.T, s.f.Discard(s.Context()))
+		if got := strings.TrimSuffix(s.contents(), " out2/x=old"); reached && got != "out/_SUCCESS= out/_SUCCESS-k= out/a=k out/b=k" {
+			s.Fatalf("at request %d: the bucket holds %q", at, got)
+		}
+		return reached
+	},
+}
+
+func tryMishaps(t *testing.T, prepare func(*testing.T, commitCase) *site) {
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.DiscardHandler))
+	for name, c := range commitCases {
+		for mishap, try := range mishaps {
+			t.Run(name+"/"+mishap, func(t *testing.T) {
+				at := 0
+				for try(prepare(t, c), at) {
+					at++
+				}
+				if at < 10 {
+					t.Errorf("the commit made %d requests", at)
+				}
+			})
+		}
+	}
+}
+
+func TestBucketCommitStopsAtEachRequest(t *testing.T) { tryMishaps(t, siteInMemory) }
+
+func TestBucketCommitOnEmulators(t *testing.T) {
+	for _, scheme := range storetest.Schemes {
+		t.Run(scheme, func(t *testing.T) {
+			b := storetest.NewBucket(t, scheme)
+			b.Setenv()
+			prepare := func(t *testing.T, c commitCase) *site {
+				for _, key := range b.Keys("") {
+					b.Remove(key)
+				}
+				return newSite(t, c, inBucket(nil, layout{path: b.URL("out")}).bucket, func() map[string]string {
+					all := map[string]string{}
+					for _, key := range b.Keys("") {
+						all[key] = b.Get(key)
+					}
+					return all
+				})
+			}
+			if os.Getenv("BUCKET_TESTS") == "full" {
+				tryMishaps(t, prepare)
+			}
+			const secondCopy = 12
+			mishaps["overtaken by another worker"](prepare(t, commitCases["overwrite, named"]), secondCopy)
+		})
+	}
+}
+
+func TestBucketAppendsAtOnce(t *testing.T) {
+	s := siteInMemory(t, commitCases["append"])
+	other, list := s.stage("k", s.sink)
+	must(t, s.pausing(8, new(bool), func() error { return other.Place(t.Context(), list) }).Place(t.Context(), s.list))
+	s.holds("out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out/part-k-00000.csv=k out/part-k-00001.csv=k out/x=old", 8)
+
+	s = siteInMemory(t, commitCases["append, named"])
+	other, list = s.stage("k", s.sink)
+	must(t, s.f.Place(t.Context(), s.list))
+	if err := other.Place(t.Context(), list); !isOf(err, fatal) {
+		t.Errorf("the same names again: %v", err)
+	}
+	must(t, other.Discard(t.Context()))
+	s.holds(s.want, 0)
+}
+
+func TestBucketRefusesForgedLists(t *testing.T) {
+	for name, removals := range map[string][]string{
+		"new": {"x"}, "append": {"x", SuccessMark}, "partitions": {"k=10/x", "k=1/../k=10/x", "x"},
+		"overwrite": {"", "../out2/x", `..\out2\x`, "part-j-00000.csv", "_millrace-j/marker"},
+	} {
+		s := siteInMemory(t, commitCases[name])
+		before, file := s.contents(), s.list.Files[0]
+		lists := []*pb.CommitList{
+			{Files: []*pb.OutputFile{{Aside: file.Aside, Name: "x"}}},
+			{Files: []*pb.OutputFile{{Aside: "../../out2/x", Name: file.Name}}},
+		}
+		for _, removed := range removals {
+			lists = append(lists, &pb.CommitList{Files: s.list.Files, Remove: [][]byte{[]byte(removed)}})
+		}
+		for _, list := range lists {
+			if err := s.f.Place(t.Context(), list); !isOf(err, fatal) || s.contents() != before {
+				t.Errorf("%s: %v: %v", name, list, err)
+			}
+		}
+	}
+}
+
+// A job that starts again may find the staging folder of its first start.
+func TestBucketIsEmptyDespiteAnEarlierStart(t *testing.T) {
+	s := siteInMemory(t, commitCases["new"])
+	for job, empty := range map[string]bool{"j-retry-1": true, "j2": false} {
+		if s.f.job = job; (s.f.Check(t.Context()) == nil) != empty {
+			t.Errorf("for %s, the folder is empty: %v", job, !empty)
+		}
+	}
+}
+
+func TestBucketUploadsOverlapWithinABudget(t *testing.T) {
+	for size, want := range map[int]int{1: bucket.Requests, 900 << 10: 18} {
+		synctest.Test(t, func(t *testing.T) {
+			var begun atomic.Int64
+			answer := make(chan error)
+			u := newUploader(t.Context(), hooked{before: func() error { begun.Add(1); <-answer; return die() }}, "")
+			go func() {
+				synctest.Wait()
+				if begun.Load() != int64(want) {
+					t.Errorf("%d files of %d bytes are uploaded at once, want %d", begun.Load(), size, want)
+				}
+				close(answer)
+			}()
+			for i := 0; i < 100 && u.create(fmt.Sprint(i)) == nil; i++ {
+				u.Write(make([]byte, size))
+				u.end()
+			}
+			if u.wait() == nil {
+				t.Error("the failure of an upload is lost")
+			}
+		})
+	}
+}

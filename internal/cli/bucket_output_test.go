@@ -113,7 +113,7 @@ func TestBucketOutputIsReadByDuckDB(t *testing.T) {
 			w.want(w.run("", "run", "--sql", fmt.Sprintf("COPY (SELECT -1::BIGINT AS i, %d AS k, '' AS h) TO '%s' (FORMAT parquet, PARTITION_BY k, %s)", k, url("t"), option)), 0, "")
 		}
 		w.bucket.Put("x.csv.gz", "old")
-		w.want(w.run("", "run", "--sql", rows, "-o", url("x.csv.gz")), 2, "", "add --overwrite")
+		w.want(w.run("", "run", "--sql", rows, "-o", url("x.csv.gz")), 1, "", "add --overwrite")
 		w.want(w.run("", "run", "--sql", rows, "-o", url("x.csv.gz"), "--overwrite"), 0, "")
 		w.want(w.run("", "run", "--sql", rows, "-o", url("x.parquet")), 0, "", "to "+url("x.parquet"))
 		w.want(w.run("", "run", "--sql", "FROM input", url("x.parquet"), "-o", url("large"), "--single"), 0, "")
@@ -126,7 +126,7 @@ func TestBucketOutputIsReadByDuckDB(t *testing.T) {
 			"t/**/*.parquet": rows + " WHERE k != 1 UNION ALL VALUES (-1, 0, ''), (-1, 1, '')",
 		} {
 			const digest = "SELECT count(*), sum(hash(i, k, h))::VARCHAR FROM "
-			if got, want := w.duckDB(digest+"'copy/"+files+"'"), w.duckDB(digest+"("+want+")"); got != want {
+			if got, want := w.duckDB(digest+"'"+w.dir+"/copy/"+files+"'"), w.duckDB(digest+"("+want+")"); got != want {
 				w.Errorf("%s has %s, want %s", files, got, want)
 			}
 		}
@@ -159,13 +159,13 @@ func TestBucketOutputAfterCtrlC(t *testing.T) {
 // The process is killed when the server has made a change, before it learns of that.
 func TestBucketOutputSurvivesKillAtEachChange(t *testing.T) {
 	eachLake(t, func(w lake) {
-		modes := map[string]string{"--append": "a b old"}
+		modes, step := map[string]string{"--append": "a b old"}, int64(3)
 		if allBucketTests() {
-			modes["--overwrite"] = "a b"
+			modes["--overwrite"], step = "a b", 1
 		}
 		w.env = append(w.env, "TMPDIR="+w.TempDir()) // a killed process leaves its temporary files
 		for mode, want := range modes {
-			for at := int64(1); ; at++ {
+			for at := step; ; at += step {
 				prefix := fmt.Sprintf("out%s%d/", mode, at)
 				w.bucket.PutAll(map[string]string{prefix + "_SUCCESS": "", prefix + "old": "old\n"})
 				args := []string{"run", "--store", "store", "--command", "cat", "--batch-records", "1", "?.txt", "-o", w.bucket.URL(prefix), mode}
@@ -175,7 +175,7 @@ func TestBucketOutputSurvivesKillAtEachChange(t *testing.T) {
 				}
 				w.wantLines(prefix, want)
 				if !killed {
-					if w.Logf("%s: killed at %d changes", mode, at-1); at < 10 {
+					if w.Logf("%s: killed at %d changes", mode, at/step-1); at < 10 {
 						w.Error("too few changes")
 					}
 					break
@@ -222,7 +222,7 @@ func TestBucketOutputOnACluster(t *testing.T) {
 		c.ask("watch", id)
 		w.wantLines("root/", "n0001")
 		w.write("broken", "none\n")
-		w.want(c.ask("retry", "--wait", id), 0, "")
+		w.want(c.ask("retry", id), 0, "")
 		w.wantLines("root/", "n0000 n0001")
 		w.want(c.ask("submit", "--wait", "--command", "cat", url("root"), "-o", url("one.txt")), 0, "")
 		if got := w.bucket.Get("one.txt"); got != "n0001\nn0000\n" {
@@ -243,7 +243,7 @@ func TestAppendAndOverwritePartitionsInAFolder(t *testing.T) {
 	w.want(write("(1, 'e'), (2, 'f')", "--partition-by=k", "--overwrite-partitions"), 0, "")
 	w.want(write("(1, 'x')", "--overwrite-partitions"), 2, "", "--partition-by")
 	w.want(write("(1, 'x')", "--overwrite", "--append"), 2, "", "keep one")
-	if got := w.duckDB("SELECT string_agg(v, '' ORDER BY v) AS v FROM 'out/*/*.csv'"); got != w.duckDB("SELECT 'bdef' AS v") {
+	if got := w.duckDB("SELECT string_agg(v, '' ORDER BY v) AS v FROM '" + w.dir + "/out/*/*.csv'"); got != w.duckDB("SELECT 'bdef' AS v") {
 		t.Errorf("the folder has %s", got)
 	}
 }

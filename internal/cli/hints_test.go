@@ -41,7 +41,7 @@ func TestMistakesInPathsNameWhatHelps(t *testing.T) {
 	for path, help := range map[string]string{"a.txt.gz": "--input-compression none", "s3://b/x": "s3:// is not supported", "::::": "--each-line", "~/*.txt": "$HOME"} {
 		w.wantHelp(help, "--command", "cat", path)
 	}
-	w.wantHelp("s3:// is not supported", "--command", "cat", "a.txt", "-o", "s3://b/out")
+	w.wantHelp("ftp:// is not supported", "--command", "cat", "a.txt", "-o", "ftp://b/out")
 	w.wantHelp("it belongs under stages", "job.yaml")
 }
 

@@ -100,11 +100,11 @@ func TestCopy(t *testing.T) {
 		"COPY (SELECT 1) TO 'x.csv' (COMPRESSION gzip)":        "end it with .gz",
 		"COPY (SELECT 1) TO 'x.csv' (FORMAT xlsx)":             "write csv, json",
 		"COPY (SELECT 1) TO 'x/' (DELIMITER '|')":              "always have a header and commas",
-		"COPY (SELECT 1) TO 's3://b/x.csv'":                    "s3:// is not supported",
+		"COPY (SELECT 1) TO 'ftp://b/x.csv'":                   "ftp:// is not supported",
 		"COPY (SELECT 1) TO './' (OVERWRITE)":                  "would remove all files",
 		"COPY (SELECT 1) TO 'out' (OVERWRITE false)":           "already exists",
 		"COPY (FROM read_csv(['c.csv.gz'])) TO './c.csv.gz'":   "also an input",
-		"COPY (SELECT 1) TO 'x' (PARTITION_BY a, APPEND true)": "APPEND is not supported",
+		"COPY (SELECT 1) TO 'x' (FORMAT parquet, APPEND true)": "add files to a folder",
 	} {
 		w.wantHelp(help, statement)
 	}

@@ -173,20 +173,25 @@ func (c *bucketCommit) confirm(ctx context.Context) error {
 }
 
 // restoreMark writes the success mark again, because this try was late, and may have deleted the mark of a finished
-// commit. It leaves an empty folder alone, and one to which another job is writing.
+// commit. A commit is finished if the folder has files, none of the previous ones, and no other job's staging.
 func (c *bucketCommit) restoreMark(ctx context.Context) error {
 	if jobs, err := c.otherJobs(ctx); err != nil || len(jobs) > 0 {
 		return err
 	}
+	isOld, hasFiles := map[string]bool{}, false
+	for _, name := range c.list.GetRemove() {
+		isOld[c.prefix+string(name)] = true
+	}
 	for o, err := range c.bucket.List(ctx, c.prefix, "", false) {
-		if err != nil {
+		if err != nil || isOld[o.Key] {
 			return err
 		}
-		if c.entryOf(o.Key) != c.hidden() {
-			return existingIsNil(c.bucket.Create(ctx, c.prefix+SuccessMark, strings.NewReader("")))
-		}
+		hasFiles = hasFiles || c.entryOf(o.Key) != c.hidden()
 	}
-	return nil
+	if !hasFiles {
+		return nil
+	}
+	return existingIsNil(c.bucket.Create(ctx, c.prefix+SuccessMark, strings.NewReader("")))
 }
 
 func existingIsNil(err error) error {

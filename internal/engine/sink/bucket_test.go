@@ -149,7 +149,7 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 		must(s.T, s.f.Discard(s.Context()))
 		if err == nil {
 			s.holds(s.want, at)
-		} else if strings.Count(s.contents(), "=j") != 2 {
+		} else if got := s.contents(); strings.Count(got, "=j") != 2 && "out/_SUCCESS= "+got != s.before { // a late delete may take the old mark
 			s.holds(s.before, at)
 		}
 		return reached
@@ -212,8 +212,8 @@ func TestBucketCommitOnEmulators(t *testing.T) {
 			if os.Getenv("BUCKET_TESTS") == "full" {
 				tryMishaps(t, prepare)
 			}
-			const secondCopy = 12
-			mishaps["overtaken by another worker"](prepare(t, commitCases["overwrite, named"]), secondCopy)
+			const midway = 12
+			mishaps["overtaken by another worker"](prepare(t, commitCases["overwrite, named"]), midway)
 		})
 	}
 }

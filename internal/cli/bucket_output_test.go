@@ -83,6 +83,7 @@ func TestBucketOutputFolders(t *testing.T) {
 		w.want(cat("b.txt", "-o", url("out/")), 1, "", "is not empty", "--append")
 		w.want(cat("b.txt", "-o", url("out/"), "--append"), 0, "", "wrote 1 file")
 		w.want(cat(url("out/"), "-o", url("out"), "--overwrite"), 1, "", "which is input")
+		w.want(cat("a.txt", "-o", url("out"), "--overwrite", "--store", w.bucket.Root("out/state")), 2, "", "would remove the --store")
 		w.wantLines("out/", "a b")
 		w.want(cat(url("out2"), "-o", url("out"), "--overwrite", "--output-name", "{dir}/{stem}.md"), 0, "")
 		w.wantLines("out/", "x y")
@@ -222,7 +223,7 @@ func TestBucketOutputOnACluster(t *testing.T) {
 		c.ask("watch", id)
 		w.wantLines("root/", "n0001")
 		w.write("broken", "none\n")
-		w.want(c.ask("retry", id), 0, "")
+		w.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+url("root")+"\n")
 		w.wantLines("root/", "n0000 n0001")
 		w.want(c.ask("submit", "--wait", "--command", "cat", url("root"), "-o", url("one.txt")), 0, "")
 		if got := w.bucket.Get("one.txt"); got != "n0001\nn0000\n" {

@@ -220,3 +220,11 @@ func sharesOutput(spec *pb.JobSpec) bool {
 	files := spec.GetSink().GetFiles()
 	return files.GetAppend() || files.GetOverwritePartitions()
 }
+
+// overwritesStore reports whether a job overwrites a folder that holds a store.
+func overwritesStore(spec *pb.JobSpec, storeURL string) bool {
+	files := spec.GetSink().GetFiles()
+	workDir, _ := os.Getwd() // without it, the paths are compared as they are
+	_, inside := location.Inside(absolute(workDir, files.GetFolder()), absolute(workDir, location.Redacted(storeURL)))
+	return files.GetOverwrite() && inside
+}

@@ -70,6 +70,9 @@ func (r *run) openStored(ctx context.Context, local Local) (*storedRun, error) {
 	if len(r.copies) > 0 {
 		return nil, invalid("--store doesn't work with standard input or pipes, which can't be read twice: save the input to a file first")
 	}
+	if overwritesStore(r.spec, local.Store) {
+		return nil, invalid("--overwrite would remove the --store, which is in the output folder: keep the store elsewhere")
+	}
 	identity := []byte(local.Key)
 	if local.Key == "" {
 		var err error

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -83,10 +84,6 @@ func TestFollowedSurprises(t *testing.T) {
 		"columns in the names of folders": {
 			files: map[string]string{"c=1/a.csv": "a\n1\n"}, args: []string{"--until", "now", "--hive-partitioning", "--sql", "SELECT c FROM input", "c=1/a.csv"},
 			status: 2, said: []string{"--hive-partitioning can't be used with follow"},
-		},
-		"a sink that can't be reached": {
-			files: map[string]string{"a.json": "{\"id\":1}\n", "job.yaml": "source: {files: [a.json]}\nfollow: {}\nstages: [{sql: SELECT id FROM input}]\nsink: {postgres: {url: 'postgres://me@127.0.0.1:1/db', table: t}}\n"},
-			args:  []string{"-q", "--deadline", "5s", "job.yaml"}, status: 1, said: []string{"waits: 1 batch has failed", "connect to PostgreSQL"},
 		},
 		"a pipe without a format": {
 			args: []string{"--follow", "--sql", "SELECT id FROM input", "-"}, stdin: "id\n1\n",
@@ -268,4 +265,22 @@ func TestRunsWritePartitions(t *testing.T) {
 	w.write("b.csv", "k,n\nb,4\n")
 	w.want(w.run(args...), 0, "", "wrote 1 file (4 B)")
 	w.done(w.run("run", "-q", "SELECT k, n FROM input ORDER BY n", "out"), "k,n\na,1\nb,2\na,3\nb,4\n")
+}
+
+// A stream says why it waits, also with --quiet.
+func TestStreamExplainsAnUnreachableSink(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{"a.json": "{\"id\":1}\n"})
+	cmd := w.command("run", "-q", "--follow", "SELECT id FROM input", "a.json", "-o", "postgres://me@127.0.0.1:1/db?table=t")
+	said, err := cmd.StderrPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	text := w.until(said, "waits: 1 batch has failed", func() { _ = cmd.Process.Signal(syscall.SIGTERM) })
+	if _ = cmd.Wait(); !strings.Contains(text, "connect to PostgreSQL") {
+		t.Errorf("the cause is missing from:\n%s", text)
+	}
 }

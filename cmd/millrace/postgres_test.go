@@ -2,7 +2,6 @@ package main_test
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -28,18 +27,13 @@ const tablePassword = "s3cr3t-w0rd"
 func TestJobsWriteTables(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
-	server, err := testservers.Postgres()
-	if errors.Is(err, testservers.ErrMissing) {
-		t.Skipf("SKIPPED: %v", err)
-	} else if err != nil {
-		t.Fatal(err)
-	}
-	defer server.Close()
+	server := serve(t, testservers.Postgres)
 	for name, test := range map[string]func(*schema){
 		"modes": tableModes, "types": tableTypes, "faults": tableFaults, "kills": tableKills, "fleet": tableOnCluster,
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := &schema{world: place(t, map[string]string{"a.csv": "k,n\na,1\nb,2\n", "b.csv": "k,n\na,3\na,4\n"}), server: server.Address, name: name}
+			var err error
 			if s.conn, err = pgconn.Connect(t.Context(), "postgres://postgres@"+s.server+"/postgres?search_path="+name); err != nil {
 				t.Fatal(err)
 			}
@@ -198,7 +192,7 @@ func tableFaults(s *schema) {
 		"SELECT k AS kk FROM input": `has no column "kk"`,
 		"SELECT if(n = 4, error('late'), n) AS n FROM input": "late",
 	} {
-		s.fails(s.load("t", query, "*.csv", "--overwrite", "--batch-files", "1"), said)
+		s.fails(s.load("t", query, "*.csv", "--overwrite", "--batch-files", "1", "--save-after", "1h"), said)
 	}
 	s.fails(s.load("t&key=n", "FROM input", "a.csv"), "CREATE UNIQUE INDEX")
 	s.is("TABLE t", "1|old|")

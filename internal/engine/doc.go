@@ -4,6 +4,7 @@
 //	planner      makes a job's plan; script and catalog find a query's tables,
 //	             bound decides where a query may be split, and derive writes the parts
 //	source       lists files, and opens parts of them
+//	excerpt      fetches what a query needs of remote Parquet files
 //	reader       decodes CSV, JSON and lines into Arrow batches
 //	format       converts between a step's input or output and the file formats
 //	processor    the contract of a step
@@ -37,6 +38,7 @@
 //   - Are two names equal? Equal in internal/sqlname/sqlname.go.
 //   - May a query's tables be divided in this way? Check in planner/bound/check.go.
 //   - Which columns does a query read? Uses in planner/bound/uses.go.
+//   - What is fetched of remote Parquet? Selection in planner/bound/scans.go, mayMatch in excerpt/prune.go.
 //   - Does a query get a virtual column, and which time do its clocks show? reach in planner/derive/virtual.go,
 //     FreezeClocks in duckdb/clock.go.
 //   - Which types may be the key of a range exchange? rangeTypes in planner/derive/sortkey.go.

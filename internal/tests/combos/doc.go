@@ -14,6 +14,8 @@
 //	make combos SEEDS=10000                       # this many jobs
 //	go test ./internal/tests/combos -run TestSeeds -seed=17 -seeds=1
 //
+// TestRandomJobsOverParquetInABucket takes the same flags, and reads its files through S3.
+//
 // A job that fails is made smaller as long as it fails in the same way, and kept
 // in a folder with its job file, its input and the answer that is right. The line
 // that is printed runs it again:

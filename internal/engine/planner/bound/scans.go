@@ -64,6 +64,9 @@ func (s Scans) Selection(table string, columns []*pb.Column, stored func(*pb.Col
 		}
 		selection.Rows.Operands = append(selection.Rows.Operands, all)
 	}
+	if len(selection.Rows.Operands) == 0 { // a scan that this plan hides then fails, instead of finding no rows
+		selection.Rows = nil
+	}
 	slices.Sort(selection.Columns)
 	selection.Columns = slices.Compact(selection.Columns)
 	return selection

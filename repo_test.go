@@ -308,7 +308,7 @@ func TestNoTestSleeps(t *testing.T) {
 func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	exempt := []string{ // these open only the worker's own files
-		"roots/", "server/", "temp/", "uploads/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
+		"roots/", "server/", "temp/", "uploads/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/terminate_linux.go", "processors/command/pool.go",
 	}

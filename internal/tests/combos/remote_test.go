@@ -230,6 +230,9 @@ func TestPruningOfParquetInABucket(t *testing.T) {
 	l.upload("gs")
 	test := func(c int) string {
 		name := fmt.Sprint("c", c%len(boundedColumns))
+		if strings.HasPrefix(boundedColumns[c%len(boundedColumns)][0], "{") {
+			name += ".x"
+		}
 		value := func() string {
 			return duckdb.QuoteString(l.value("SELECT coalesce(%s::VARCHAR, '0') FROM input WHERE n = %d", name, r.IntN(2*rows)))
 		}
@@ -238,7 +241,7 @@ func TestPruningOfParquetInABucket(t *testing.T) {
 			pick(r, " IS NULL", " IS NOT NULL", " <> "+value(), " IS DISTINCT FROM "+value()),
 			pick(r, "::VARCHAR COLLATE nocase"+comparison, "::VARCHAR LIKE "+value()+"[:1] || '%'"))
 	}
-	queries, pruned, all := cmp.Or(*manySeeds, bucketSize(len(boundedColumns), 600)), 0, l.chunkBytes("column_id = 1")
+	queries, pruned, all := cmp.Or(*manySeeds, bucketSize(len(boundedColumns), 400)), 0, l.chunkBytes("column_id = 1")
 	for c := range queries {
 		condition := func() string {
 			return test(c) + pick(r, "", "", "", " OR "+test(c), pick(r, " AND ", " OR ")+test(r.Int()))

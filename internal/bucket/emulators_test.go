@@ -93,9 +93,10 @@ func (e emulated) raw(request func(client) error) {
 	ok(e.T, e.do(e.Context(), "", request))
 }
 
+// needFull runs a large test only on request, and only on MinIO. The other emulators would take minutes.
 func (e emulated) needFull() {
-	if os.Getenv("BUCKET_TESTS") != "full" {
-		e.Skip("set BUCKET_TESTS=full")
+	if os.Getenv("BUCKET_TESTS") != "full" || e.location.Scheme != location.S3 {
+		e.Skip("only for S3, with BUCKET_TESTS=full")
 	}
 }
 
@@ -158,7 +159,7 @@ func (e emulated) listings() {
 func (e emulated) pages() {
 	e.needFull()
 	contents := map[string]string{}
-	for i := range 5100 { // Azure's pages have 5,000 keys
+	for i := range 1100 { // a page has 1,000 keys
 		contents[fmt.Sprint("k", i)] = ""
 	}
 	e.data.PutAll(contents)

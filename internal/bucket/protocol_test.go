@@ -137,6 +137,25 @@ func TestTheRegionIsCorrectedOnce(t *testing.T) {
 	}
 }
 
+func TestListingsFollowAllPages(t *testing.T) {
+	for scheme, c := range map[string]struct{ parameter, page string }{
+		"s3": {"continuation-token", "<R><Contents><Key>%s</Key></Contents><NextContinuationToken>%s</NextContinuationToken><IsTruncated>%v</IsTruncated></R>"},
+		"az": {"marker", "<R><Blobs><Blob><Name>%[1]s</Name></Blob></Blobs><NextMarker>%[2]s</NextMarker></R>"},
+		"gs": {"pageToken", `{"items": [{"name": %[1]q}], "nextPageToken": %[2]q}`},
+	} {
+		b, _ := fake(t, scheme, func(w http.ResponseWriter, r *http.Request) {
+			token := r.FormValue(c.parameter)
+			next := map[string]string{"": "1", "1": "2"}[token]
+			fmt.Fprintf(w, c.page, "k"+token, next, next != "")
+		})
+		for _, oneLevel := range []bool{false, true} {
+			if got, err := keys(t, b, "", "", oneLevel); err != nil || !slices.Equal(got, []string{"k", "k1", "k2"}) {
+				t.Errorf("%s: got %q, %v", scheme, got, err)
+			}
+		}
+	}
+}
+
 func TestPagesOutOfOrderFail(t *testing.T) {
 	b, _ := fake(t, location.Google, func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, map[string]string{

@@ -38,7 +38,7 @@ func TestMistakesInCommandsNameWhatHelps(t *testing.T) {
 
 func TestMistakesInPathsNameWhatHelps(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.txt": "one\n", "a.txt.gz": "this is plain text\n", "job.yaml": "input: a.txt\nsql: FROM input\n"})
-	for path, help := range map[string]string{"a.txt.gz": "--input-compression none", "s3://b/x": "s3:// is not supported", "::::": "--each-line", "~/*.txt": "$HOME"} {
+	for path, help := range map[string]string{"a.txt.gz": "--input-compression none", "s3a://b/x": "write s3://", "::::": "--each-line", "~/*.txt": "$HOME"} {
 		w.wantHelp(help, "--command", "cat", path)
 	}
 	w.wantHelp("ftp:// is not supported", "--command", "cat", "a.txt", "-o", "ftp://b/out")
@@ -50,7 +50,7 @@ func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.csv": "id\n1\n"})
 	w.wantHelp("customers.csv: no such file", "--sql", "FROM input JOIN 'customers.csv' USING (id)", "a.csv")
 	w.wantHelp("--table orders=FILE", "--sql", "FROM orders", "a.csv")
-	w.wantHelp("gs:// is not supported", "--sql", "FROM input, t", "--table", "t=gs://b/t.csv", "a.csv")
+	w.wantHelp("write gs://", "--sql", "FROM input, t", "--table", "t=gcs://b/t.csv", "a.csv")
 }
 
 func TestSkippedLinesAreReported(t *testing.T) {

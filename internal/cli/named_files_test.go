@@ -93,7 +93,7 @@ func TestMistakesInTables(t *testing.T) {
 	w.wantHelp("delta_scan is not supported", "--sql", "FROM delta_scan('t')")
 	w.wantHelp("no input", "--sql", "FROM input, 'a.csv'")
 	w.wantHelp("no input", "--follow", "--sql", "FROM 'a.csv'")
-	w.wantHelp("s3:// is not supported", "--sql", "FROM 's3://b/a.csv'")
+	w.wantHelp("hdfs:// is not supported", "--sql", "FROM 'hdfs://b/a.csv'")
 	w.wantHelp("--table-option 'b.FLAG=VALUE'", "--sql", "FROM input, b", "--table", "b=*.csv", "a.csv")
 	w.wantHelp("only in case", "--sql", "FROM a", "--table", "a=a.csv", "--table", "A=b.csv")
 	w.wantHelp("names no table", "--sql", "FROM 'a.csv'", "--table-option", "b.types=id INT")

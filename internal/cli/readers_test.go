@@ -131,7 +131,7 @@ func TestCheckParsesQueries(t *testing.T) {
 		"FROM read_csv('a', types = {'a': 'INT) --'})":                        "no type",
 		"FROM read_csv(upper('a'))":                                           "must be a constant",
 		"FROM read_csv([])":                                                   "must be a path",
-		"FROM read_json('https://x/a.json')":                                  "https:// is not supported",
+		"FROM read_json('hdfs://x/a.json')":                                   "hdfs:// is not supported",
 		"FROM read_json('a', records = false)":                                "the option records",
 		"FROM delta_scan('a')":                                                "delta_scan is not supported: export",
 		"FROM iceberg_scan('a')":                                              "iceberg_scan is not supported: export",

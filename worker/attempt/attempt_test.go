@@ -73,7 +73,7 @@ func newBench(t *testing.T) *bench {
 func (b *bench) step(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
 	case *pb.Step_Commit:
-		return sink.NewCommit(nil, job, p.Commit), nil
+		return sink.NewCommit(sink.In(nil, job), p.Commit), nil
 	case *pb.Step_Command:
 		return command.New(p.Command, nil), nil
 	case *pb.Step_Encode:
@@ -255,7 +255,7 @@ func TestFilesAreCommitted(t *testing.T) {
 		t.Errorf("a worker that does not see the folder says %v", o)
 	}
 	var err error
-	if c.Plan.SinkMarker, err = sink.In(nil, c).Mark(); err != nil {
+	if c.Plan.SinkMarker, err = sink.In(nil, c).Mark(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	first, second := b.done(b.run(c)), b.done(b.run(c))
@@ -277,7 +277,7 @@ func TestAnEndedJobLeavesNoFilesAside(t *testing.T) {
 	c := job(program("cat"))
 	c.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: filepath.Join(around, "out")}}
 	c.Stage.Output = pb.OutputKind_OUTPUT_KIND_FILES
-	c.Plan.SinkMarker, _ = sink.In(nil, c).Mark()
+	c.Plan.SinkMarker, _ = sink.In(nil, c).Mark(t.Context())
 	b.done(b.run(c))
 	if err := b.EndJob(1, c); err != nil {
 		t.Error(err)

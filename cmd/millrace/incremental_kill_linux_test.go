@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"path"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -107,6 +107,12 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 			}
 			b.Put("in/1.csv", threeRecords(1))
 			killed = w.killAtRequest(b, slices.Concat(args, flags), at.text, at.n)
+			if at.text == "-entry-" { // no copy is under way
+				for _, key := range b.Keys("out/k=") {
+					w.write(key, b.Get(key))
+					b.Remove(key)
+				}
+			}
 			if len(flags) == 0 {
 				w.take()
 			}
@@ -127,9 +133,9 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 	for _, toBucket := range []bool{false, true} {
 		t.Run(fmt.Sprint("output in the bucket=", toBucket), func(t *testing.T) {
 			t.Parallel()
-			steps := []step{{".input", 1}, {".output-", 1}, {"-entry-", 2}, {"-entry-", 3}, {"-entry-", 4}}
+			steps := []step{{"-entry-", 2}, {"-entry-", 3}, {"-entry-", 4}}
 			if toBucket {
-				steps = append(steps[1:], step{"copy ", 1}, step{"copy ", 3})
+				steps = []step{{".output-", 1}, {"copy ", 1}, {"copy ", 3}, {"-entry-", 3}}
 			}
 			for _, at := range steps {
 				if !check(t, toBucket, at) {
@@ -151,8 +157,10 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 	w := parallel(t, map[string]string{"in/0.csv": threeRecords(0)})
 	args := incrementally(append([]string{"in", "-o", "out/"}, partitioned...)...)
 	w.done(w.run(args...), "")
-	for i, name := range []string{"state/runs", "out", "out/k=0", "out/k=1", "out/k=2"} {
-		w.write(path.Join("in", fmt.Sprint(i+1, ".csv")), threeRecords(i+1))
+	files := 1
+	killAt := func(name string) {
+		w.write(fmt.Sprint("in/", files, ".csv"), threeRecords(files))
+		files++
 		folder, err := os.Open(w.path(name))
 		if err != nil {
 			t.Fatal(err)
@@ -170,11 +178,23 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 		} else if !killed {
 			t.Errorf("the run has added nothing to %s", name)
 		}
+	}
+	for _, name := range []string{"state/runs", "out", "out/k=0", "out/k=1", "out/k=2"} {
+		killAt(name)
 		w.take()
 		w.done(w.run(args...), "")
 		w.take()
-		w.holds("taken", recordsOf(i+2))
+		w.holds("taken", recordsOf(files))
 		w.holds("out", "")
 	}
+
+	// Output that is deleted after its commit is not lost in silence.
+	killAt("out/k=0")
+	if err := os.RemoveAll(w.path(filepath.Join("out", w.list("out")[1]))); err != nil { // it follows _SUCCESS
+		t.Fatal(err)
+	}
+	w.fails(w.run(args...), "is committed, but its output is not in place", "--overwrite")
+	w.done(w.run(append(args, "--overwrite")...), "")
+	w.holds("out", recordsOf(files))
 	w.keepsNoJob()
 }

@@ -3,6 +3,7 @@
 package main_test
 
 import (
+	"encoding/json"
 	"io/fs"
 	"maps"
 	"os"
@@ -67,6 +68,9 @@ func TestIncrementalRuns(t *testing.T) {
 	w.done(run("cat {}"), "", "wrote 1 file")
 	if got := run("cat {}"); got != (outcome{stderr: "millrace: nothing new in 2 files\n"}) {
 		t.Errorf("%+v", got)
+	}
+	if got := run("cat {}", "--json", "--stats", ".stats"); !json.Valid([]byte(got.stdout)) || !json.Valid([]byte(w.read(".stats"))) {
+		t.Errorf("no summary: %+v", got)
 	}
 	w.write("a.txt", "aa\n")
 	w.done(run("cat {}", "-q"), "", "skipped 1 file that has changed", "a.txt")

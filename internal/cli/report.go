@@ -93,7 +93,9 @@ func addFormatFlag(cmd *cobra.Command, format *string) {
 // These rules let --stats and --dead-letters overwrite a file that the same flag wrote in an earlier
 // run.
 var (
-	statsRule       = earlierOutput("statistics", func(s *pb.Summary) bool { return s.GetJob().GetId() != "" || s.GetErrorCode() != "" })
+	statsRule = earlierOutput("statistics", func(s *pb.Summary) bool {
+		return s.GetJob().GetId() != "" || s.GetErrorCode() != "" || s.GetLocal() != nil
+	})
 	deadLettersRule = earlierOutput("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
 )
 
@@ -316,7 +318,7 @@ func (r *reporter) writeFiles(jobErr error) error {
 	if r.lettersErr != nil {
 		return failed(fmt.Errorf("write the dead letters: %w", r.lettersErr))
 	}
-	if r.stats != nil && r.summary.GetJob() != nil {
+	if r.stats != nil && (r.summary.GetJob() != nil || r.followedToEnd()) {
 		r.app.statsWritten = true
 		if err := view.WriteJSON(r.stats, withError(r.summary, jobErr)); err != nil {
 			return failed(fmt.Errorf("write the statistics: %w", err))
@@ -359,10 +361,11 @@ func (r *reporter) printOutcome() error {
 		return nil
 	case r.app.json:
 		return r.app.printJSON(r.summary)
+	case r.summary.GetJob() == nil: // an incremental run has said that nothing is new
+		return nil
 	}
-	if job := r.summary.GetJob(); job != nil {
-		job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(note string) bool { return slices.Contains(r.guesses, note) })
-	}
+	job := r.summary.GetJob()
+	job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(note string) bool { return slices.Contains(r.guesses, note) })
 	_, err := fmt.Fprint(r.app.stderr, view.Summary(r.summary))
 	return err
 }

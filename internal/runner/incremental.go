@@ -6,6 +6,9 @@ import (
 	"errors"
 	"io/fs"
 	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -70,6 +73,7 @@ func (r *run) runIncremental(ctx context.Context, local Local, config embedded.C
 	if r.Explain || local.DryRunOf != nil {
 		return n.preview(ctx)
 	}
+	started := time.Now()
 	if n.store, err = open.Store(ctx, local.Store); err != nil {
 		return err
 	}
@@ -88,6 +92,9 @@ func (r *run) runIncremental(ctx context.Context, local Local, config embedded.C
 		} else if err != nil {
 			return err
 		}
+	}
+	if r.latest.Load() == nil { // nothing was new, and the summary has no job
+		r.summary.WallTime = durationpb.New(time.Since(started))
 	}
 	if n.leftBad && !local.AllowBad {
 		return errors.New("some records remain set aside, so the exit status is 1; --allow-bad makes it 0")

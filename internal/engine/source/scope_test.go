@@ -22,3 +22,14 @@ func TestScope(t *testing.T) {
 		}
 	}
 }
+
+func TestScopeWithHiddenFiles(t *testing.T) {
+	for _, hidden := range []bool{false, true} {
+		scope, err := ScopeOf(&pb.Source{Files: []string{"/dir", "/logs/**/*.gz", "s3://b/dir"}, Hidden: hidden})
+		for _, path := range []string{"/dir/.git/_a", "/logs/_old/.a.gz", "s3://b/dir/.git/_a"} {
+			if err != nil || scope.Contains(path) != hidden {
+				t.Errorf("%s: want %t: %v", path, hidden, err)
+			}
+		}
+	}
+}

@@ -118,7 +118,7 @@ func TestWhatLiesAsideGoesWithTheLastWorker(t *testing.T) {
 		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: filepath.Join(around, "out")}}
 		job.Stage.Output = pb.OutputKind_OUTPUT_KIND_FILES
 		var err error
-		if job.Plan.SinkMarker, err = sink.In(nil, job).Mark(); err != nil {
+		if job.Plan.SinkMarker, err = sink.In(nil, job).Mark(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		b.says <- grant

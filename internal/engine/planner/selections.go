@@ -52,11 +52,9 @@ func (p *planner) selections(ctx context.Context, step *pb.SqlStep, tables []*pb
 		return nil
 	}
 	plan, err := p.queries.Optimized(ctx, step)
-	if err != nil {
-		return nil
-	}
-	scans, err := bound.ReadScans(plan)
-	if err != nil {
+	scans, unreadable := bound.ReadScans(plan)
+	if err != nil || unreadable != nil {
+		p.source.Note("a query fetches all columns and rows of its Parquet files, because DuckDB doesn't show what it reads")
 		return nil
 	}
 	for _, t := range tables {

@@ -100,8 +100,25 @@ func unionOf(selects []string, columns []*pb.Column) string {
 const dataOptimizers = "statistics_propagation, late_materialization, join_filter_pushdown, row_group_pruner"
 
 // Optimized returns the optimized plan of a checked query as JSON. The plan holds for any content of its tables.
-func (p *Planner) Optimized(ctx context.Context, step *pb.SqlStep) (string, error) {
-	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s';", dataOptimizers)
+//
+// DuckDB refuses to write a plan in which an optimizer has left stale types. So there are several ways to ask,
+// of which the first is closest to the plan that will run.
+func (p *Planner) Optimized(ctx context.Context, step *pb.SqlStep) (plan string, err error) {
+	query := strings.TrimRight(step.GetQuery(), "; \t\r\n")
+	for _, way := range []struct{ without, query string }{
+		{"column_lifetime", query},
+		{"column_lifetime", "FROM (" + query + "\n) QUALIFY row_number() OVER (ORDER BY random()) <= 2"}, // its optimizer renews the types
+		{"column_lifetime, build_side_probe_side", query},
+	} {
+		if plan, err = p.optimizedWithout(ctx, way.without, way.query, step); !strings.HasPrefix(plan, `{"error":true`) {
+			break
+		}
+	}
+	return plan, err
+}
+
+func (p *Planner) optimizedWithout(ctx context.Context, optimizers, query string, step *pb.SqlStep) (string, error) {
+	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s, %s';", dataOptimizers, optimizers)
 	for _, t := range append([]*pb.Table{{Name: "batch", Columns: step.GetColumns()}}, step.GetTables()...) {
 		// A batch reads views, of which DuckDB sometimes scans more columns than of a table.
 		setup += fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TABLE memory.main.%[1]s (%s); CREATE TEMP VIEW %[1]s AS FROM memory.main.%[1]s;",
@@ -114,7 +131,7 @@ func (p *Planner) Optimized(ctx context.Context, step *pb.SqlStep) (string, erro
 	var rows [][]string
 	err := p.Exec(uninterrupted, setup)
 	if err == nil {
-		rows, err = p.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), optimize := true, skip_null := true)", step.GetQuery())
+		rows, err = p.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), optimize := true, skip_null := true)", query)
 	}
 	if err = errors.Join(err, p.Exec(uninterrupted, "ROLLBACK; RESET disabled_optimizers")); err != nil {
 		return "", err

@@ -1,0 +1,42 @@
+package tpc
+
+import (
+	"os"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// A query whose scans DuckDB doesn't show still gives the right answer, but fetches all of its remote files.
+func TestScansOfQueriesOverABucket(t *testing.T) {
+	if longtest.Skip(t); !duckdb.Built {
+		t.Skip(duckdb.ErrNotBuilt)
+	}
+	for name, generator := range map[string]string{"tpch": "CALL dbgen(sf = 0)", "tpcds": "CALL dsdgen(sf = 0)"} {
+		planner, err := sql.OpenPlanner()
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer planner.Close()
+		queries, step := fromExtension(t, planner.DB, name, generator), &pb.SqlStep{Columns: []*pb.Column{{Name: "n", Type: "INTEGER"}}}
+		tables, _ := planner.Rows(t.Context(), "SHOW TABLES")
+		for _, row := range tables {
+			columns, _ := planner.Describe(t.Context(), "FROM "+row[0])
+			step.Tables = append(step.Tables, &pb.Table{Name: row[0], Columns: columns})
+		}
+		if os.Getenv("BUCKET_TESTS") != "full" {
+			queries = queries[:3]
+		}
+		for i, query := range queries {
+			step.Query = query
+			plan, err := planner.Optimized(t.Context(), step)
+			if scans, unreadable := bound.ReadScans(plan); len(scans) == 0 {
+				t.Errorf("%s query %d shows no scans: %v, %v", name, i+1, err, unreadable)
+			}
+		}
+	}
+}

@@ -255,6 +255,21 @@ func TestRunsGiveProgramsWholeFiles(t *testing.T) {
 	w.done(run(), "")
 }
 
+// A fresh binary file waits, even if it ends with much text, as a PDF does.
+func TestRunsCutNoBinaryFile(t *testing.T) {
+	w := parallel(t, map[string]string{"a": "line\n", "b": "\x00" + strings.Repeat("line\n", 20_000) + "end"})
+	w.want(w.run("run", "-q", "--store", "store", "--until", "now", "--shell", "--command", "wc -c | tr -d ' '", "a", "b"), 0, "5\n", "left for a later run")
+}
+
+func TestRunsRepeatEachFilesOwnHeader(t *testing.T) {
+	w := parallel(t, map[string]string{"a.csv": "k,v\n1,a\n", "b.csv": "v,k\nb,2\n"})
+	args := []string{"run", "-q", "--store", "store", "--until", "now", "--command", "cat", "*.csv"}
+	w.done(w.run(args...), "k,v\n1,a\nv,k\nb,2\n")
+	w.write("a.csv", "k,v\n1,a\n3,c\n")
+	w.write("b.csv", "v,k\nb,2\nd,4\n")
+	w.done(w.run(args...), "k,v\n3,c\nv,k\nd,4\n")
+}
+
 // Each run adds a file to the partitions that it has rows for, and reports only its own files.
 func TestRunsWritePartitions(t *testing.T) {
 	needSQL(t)

@@ -1,6 +1,7 @@
 package stream
 
 import (
+	"bytes"
 	"context"
 	"io"
 
@@ -36,23 +37,24 @@ func (e *epoch) processFiles(pieces []sources.Piece) error {
 
 // filePart describes a piece whose bytes are still in its file.
 func (e *epoch) filePart(p sources.Piece) processor.Part {
-	openAt := func(from int64) func(context.Context) (io.ReadCloser, error) {
+	openAt := func(head []byte, from int64) func(context.Context) (io.ReadCloser, error) {
 		return func(context.Context) (io.ReadCloser, error) {
 			file, err := p.File.Open(from, p.To)
 			if err != nil {
 				return nil, err
 			}
-			text, err := source.Decoded(file, e.job.GetSpec().GetSource())
+			text, err := source.Decoded(io.MultiReader(bytes.NewReader(head), file), e.job.GetSpec().GetSource())
 			return struct {
 				io.Reader
 				io.Closer
 			}{text, file}, err
 		}
 	}
-	first := max(p.From, p.File.Head)
-	part := processor.Part{Name: p.Name, Given: p.Name, Offset: first, Bytes: p.To - p.From, Fields: p.Columns, Open: openAt(first)}
-	if p.From == 0 || !e.dialect.Header { // otherwise the step repeats the header
-		part.All = openAt(p.From)
+	first := max(p.From, int64(len(p.File.Head)))
+	part := processor.Part{Name: p.Name, Given: p.Name, Offset: first, Bytes: p.To - p.From, Fields: p.Columns, Open: openAt(nil, first)}
+	part.All = openAt(nil, p.From)
+	if e.dialect.Header { // the file's own header may differ from the job's columns
+		part.All = openAt(p.File.Head, first)
 	}
 	return part
 }

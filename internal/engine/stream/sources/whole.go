@@ -9,12 +9,13 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // File is a listed file that the steps read themselves.
 type File struct {
-	// Head is the size of the preamble and the header.
-	Head int64
+	// Head is the preamble and the header.
+	Head []byte
 
 	files *Files
 	of    *pb.Fragment
@@ -76,12 +77,12 @@ func (r *tailer) putFile(ctx context.Context, t *tail) error {
 		return err
 	}
 	head, _ := r.text.Head(start, true)
-	file := &File{Head: int64(max(head, 0)), files: r.files, of: t.of, key: t.key}
+	file := &File{Head: bytes.Clone(start[:max(head, 0)]), files: r.files, of: t.of, key: t.key}
 	switch {
 	case t.compressed():
 		t.read, err = t.file.unpackedSize(ctx, t.at)
 	case r.files.Postponed != nil && justChanged(t.of):
-		if t.read, err = r.finishedPart(ctx, t, max(t.at, file.Head)); err == nil && t.read < t.size {
+		if t.read, err = r.finishedPart(ctx, t, start, max(t.at, int64(head))); err == nil && t.read < t.size {
 			r.files.Postponed(t.name, "some of the file may be unfinished")
 		}
 	default:
@@ -108,11 +109,12 @@ func (c *content) unpackedSize(ctx context.Context, at int64) (int64, error) {
 	return 0, context.Cause(ctx)
 }
 
-// finishedPart returns the end of the last whole record of a file that may still grow, given the start of a
-// record. A binary file has no records, so all of it waits.
-func (r *tailer) finishedPart(ctx context.Context, t *tail, at int64) (int64, error) {
+// finishedPart returns the end of the last whole record of a file that may still grow, given its first bytes and
+// the position of a record. A binary file has no records, so all of it waits.
+func (r *tailer) finishedPart(ctx context.Context, t *tail, start []byte, at int64) (int64, error) {
 	last, err := t.file.read(max(t.size-headBytes, 0), min(t.size, headBytes))
-	if err != nil || bytes.IndexByte(last, 0) >= 0 {
+	binary := !source.IsText(start) || bytes.IndexByte(start, 0) >= 0 || bytes.IndexByte(last, 0) >= 0
+	if err != nil || binary {
 		return t.at, err
 	}
 	end := t.at

@@ -29,6 +29,8 @@ const (
 	stagingPrefix = "_millrace_"
 	// receipts is the table with one row for each committed job.
 	receipts = "millrace_commits"
+	// keyNotNull names a constraint of staging tables; see refusesNullKeys.
+	keyNotNull = "_millrace_key"
 	// connectTimeout applies unless the URL has its own.
 	connectTimeout = 10 * time.Second
 
@@ -54,6 +56,7 @@ func (s *session) connect(ctx context.Context) error {
 		return err
 	}
 	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
+	config.RuntimeParams["client_encoding"] = "UTF8"
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec // poolers don't support prepared statements
 	if s.conn, err = pgx.ConnectConfig(ctx, config); err != nil {
 		return describe("connect to PostgreSQL", err)
@@ -96,6 +99,8 @@ func describe(what string, err error) error {
 		return fmt.Errorf("%s: %s", what, strings.Join(strings.Fields(strings.Join(lines, " ")), " "))
 	case of.Code == "28P01":
 		return processor.Fatal("%s: %s: set PGPASSWORD or use ~/.pgpass; a worker needs --allow-connect HOST:PORT=VARIABLE", what, of.Message)
+	case of.ConstraintName == keyNotNull:
+		return processor.Fatal("%s: a row has a NULL in its key: leave such rows out, use coalesce(), or make the index NULLS NOT DISTINCT", what)
 	case copiedColumn.MatchString(of.Where):
 		return processor.Fatal("%s: %s: %s", what, copiedColumn.FindStringSubmatch(of.Where)[1], of.Message)
 	case of.Detail != "":

@@ -105,7 +105,7 @@ func (s *session) columns(ctx context.Context, table string) ([]column, error) {
 
 // copy adds rows from a rowEncoder to a table.
 func (s *session) copy(ctx context.Context, table, names string, text []byte) error {
-	_, err := s.conn.PgConn().CopyFrom(ctx, bytes.NewReader(text), fmt.Sprintf("COPY %s (%s) FROM STDIN WITH (ENCODING 'UTF8')", table, names))
+	_, err := s.conn.PgConn().CopyFrom(ctx, bytes.NewReader(text), fmt.Sprintf("COPY %s (%s) FROM STDIN", table, names))
 	return err
 }
 

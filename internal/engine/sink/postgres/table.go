@@ -120,9 +120,11 @@ func (t *Table) Mark(ctx context.Context) (marker string, err error) {
 			}
 			marker = rand.Text()
 			// The SELECT fails now, and not at the commit, if the receipts belong to another user.
+			// Row security hides the staged rows from users who get the schema's default privileges.
 			return s.exec(ctx, `CREATE TABLE IF NOT EXISTS %[1]s (marker text PRIMARY KEY, job text NOT NULL, at timestamptz NOT NULL);
 				SELECT FROM %[1]s LIMIT 0;
 				CREATE TABLE %[2]s (_millrace_attempt bigint, _millrace_row bigint) WITH (autovacuum_enabled = false);
+				ALTER TABLE %[2]s ENABLE ROW LEVEL SECURITY;
 				COMMENT ON TABLE %[2]s IS '%[3]s'`, beside(t.to, receipts), t.staging, marker)
 		})
 	})

@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -77,4 +79,40 @@ func refusedCommits(t *testing.T, db *Stream) {
 	wantError(t, table.Place(t.Context(), list), "workers wrote 2")
 	check(t, table.Discard(t.Context()))
 	wantError(t, table.Place(t.Context(), list), "is gone")
+}
+
+// With an ordinary unique index, each job would add the row again.
+func nullKeys(t *testing.T, db *Stream) {
+	db.to.Key = []string{"v"}
+	query(t, db, "CREATE TABLE t (v text UNIQUE)")
+	null, _, err := array.RecordFromJSON(memory.DefaultAllocator, texts().Records[0].Schema(), strings.NewReader(`[{"v": null}]`))
+	check(t, err)
+	w, err := planned(t, db.to, "job-3").Begin(t.Context(), "w", "", nil)
+	check(t, err)
+	check(t, w.WriteRecords(null))
+	_, err = w.Finish()
+	wantError(t, err, "NULL in its key")
+}
+
+func privateStaging(t *testing.T, db *Stream) {
+	check(t, db.exec(t.Context(), "CREATE ROLE guest; ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO guest"))
+	table := planned(t, db.to, "job-4")
+	_, err := stage(t, table, "secret")
+	check(t, err)
+	query(t, db, "SET ROLE guest")
+	if got := query(t, db, "SELECT v FROM "+table.staging); len(got) > 0 {
+		t.Errorf("another user reads %s", got)
+	}
+}
+
+// Names and values arrive intact if the session would default to another encoding.
+func otherEncoding(t *testing.T, db *Stream) {
+	t.Setenv("PGOPTIONS", "-c client_encoding=LATIN1")
+	table := planned(t, &pb.PostgresSink{Url: db.to.GetUrl(), Table: "größe"}, "job-5")
+	list, err := stage(t, table, "ü")
+	check(t, err)
+	check(t, table.Place(t.Context(), list))
+	if got := fmt.Sprint(query(t, db, `TABLE "größe"`)); got != "[ü]" {
+		t.Errorf("got %s", got)
+	}
 }

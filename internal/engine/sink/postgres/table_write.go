@@ -94,6 +94,10 @@ func (w *writer) addColumns() error {
 	if err != nil {
 		return err
 	}
+	refusesNull, err := s.refusesNullKeys(w.ctx)
+	if err != nil {
+		return err
+	}
 	var changes []string
 	for _, c := range w.columns {
 		if at := indexOf(existing, c.Name); at >= 0 {
@@ -103,7 +107,20 @@ func (w *writer) addColumns() error {
 		}
 		changes = append(changes, "ADD "+c.definition())
 	}
+	if refusesNull {
+		changes = append(changes, fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNull, strings.Join(s.keys(), ", ")))
+	}
 	return s.exec(w.ctx, "ALTER TABLE %s %s", w.table.staging, strings.Join(changes, ", "))
+}
+
+// refusesNullKeys reports whether the table exists, and its index can't find a key with a NULL. Such rows would be
+// merged within a job, and added again by the next job.
+func (s *session) refusesNullKeys(ctx context.Context) (refuses bool, err error) {
+	if len(s.to.GetKey()) > 0 { // PostgreSQL 14 lacks the column, so it is read from JSON
+		err = s.conn.QueryRow(ctx, `SELECT coalesce(bool_and(NOT to_jsonb(i) @> '{"indnullsnotdistinct": true}'), false)
+			FROM pg_index i WHERE indrelid = to_regclass($1)`, s.table()).Scan(&refuses)
+	}
+	return refuses, err
 }
 
 // Finish sends the last rows, and returns an output that names them; nil if there are none.

@@ -26,24 +26,25 @@ type service struct {
 
 	// Advice for error messages: how to get credentials, and which permissions they need.
 	login, permissions string
+	endpointVariable   string // the environment variable that names another server
 }
 
 var services = map[string]service{
 	location.S3: {
 		open: openS3, parameters: []string{"endpoint", "region", "profile"},
-		maxParts: s3MaxParts, maxDeletes: 1000,
-		login:       "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set AWS_PROFILE (after `aws sso login`, if it needs that), or give the machine a role",
+		maxParts: s3MaxParts, maxDeletes: 1000, endpointVariable: "AWS_ENDPOINT_URL",
+		login:       "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set AWS_PROFILE (after `aws sso login`, if it needs that), or give the machine a role; keys for a server other than Amazon's also need AWS_ENDPOINT_URL",
 		permissions: "s3:ListBucket and s3:GetObject to read, and s3:PutObject and s3:DeleteObject to write",
 	},
 	location.Google: {
 		open: openGoogle, parameters: []string{"endpoint"},
-		maxParts: 5 << 40 / partBytes, orderedParts: true, maxDeletes: 1,
+		maxParts: 5 << 40 / partBytes, orderedParts: true, maxDeletes: 1, endpointVariable: "STORAGE_EMULATOR_HOST",
 		login:       "run `gcloud auth application-default login`, or set GOOGLE_APPLICATION_CREDENTIALS to the path of a key file, or give the machine a service account",
 		permissions: "the role Storage Object Viewer to read, or Storage Object User to write",
 	},
 	location.Azure: {
 		open: openAzure, parameters: []string{"endpoint", "account"},
-		maxParts: 50_000, maxDeletes: 1,
+		maxParts: 50_000, maxDeletes: 1, endpointVariable: "AZURE_STORAGE_SERVICE_ENDPOINT",
 		login:       "run `az login`, or set AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN, or give the machine an identity",
 		permissions: "the role Storage Blob Data Reader to read, or Storage Blob Data Contributor to write",
 	},
@@ -127,7 +128,7 @@ func parseEndpoint(text string) (*url.URL, error) {
 	u, err := url.Parse(text)
 	isWeb := err == nil && location.Of(text).IsWeb() && u.Host != ""
 	if !isWeb || strings.ContainsAny(text, "@?") {
-		return nil, errors.New("an endpoint is a URL like https://storage.example:9000, without credentials")
+		return nil, errors.New("an endpoint is a URL like https://storage.example:9000, with http:// or https:// and without credentials")
 	}
 	u.Path = strings.TrimSuffix(u.Path, "/")
 	return u, nil

@@ -67,7 +67,11 @@ func (s *server) retry(ctx context.Context, key string, request func() error) er
 		case f.class != transient && f.class != unreachable:
 			return s.report(key, f)
 		case f.class == unreachable && prolonged && !s.answered.Load():
-			return s.report(key, &failure{class: refused, text: "the server can't be reached (" + f.text + "): check its address or endpoint, and the network"})
+			address := "address"
+			if service, ok := services[s.location.Scheme]; ok {
+				address = "endpoint (" + service.endpointVariable + ")"
+			}
+			return s.report(key, &failure{class: refused, text: "the server can't be reached (" + f.text + "): check its " + address + " and the network"})
 		case s.isStore && try == fewTries, spent >= s.retryTime:
 			return s.report(key, &failure{class: transient, text: fmt.Sprintf("the server is unavailable after %d tries (%s)", try, f.text)})
 		case prolonged:

@@ -371,6 +371,10 @@ var flagsOfOtherTools = []habit{
 	{"colsep", "command", "use --each-line --format csv --csv-delimiter , --csv-header=false, with {1} and {2} for the columns"},
 	{"n max-args", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch-records N for several"},
 	{"batch-size", "command", "use --python-batches --size N for a Python function, or --batch-records N for a program"},
+	{"endpoint-url endpoint", "format", "set AWS_ENDPOINT_URL in the environment (on a cluster, in that of the workers)"},
+	{"profile region", "format", "for S3, set AWS_PROFILE or AWS_REGION in the environment (on a cluster, in that of the workers)"},
+	{"no-sign-request", "format", "leave it out; without credentials, requests are not signed"},
+	{"recursive", "format", "leave it out; a folder is read with its subfolders"},
 	{"dry-run", "explain", ""},
 	{"incremental", "upload", "use millrace run --incremental --store FOLDER; on a cluster, name the new files and add --append, or use --follow"},
 }

@@ -33,6 +33,10 @@ const runLong = `Run a job on all cores of this machine. The input is files, fol
 (** matches subfolders), or - for standard input. Files are read in the order
 given, and a pattern's matches in name order.
 
+Input and output can be in a bucket (s3://, gs://, az://), and input also on the
+web (https://). Credentials come from where the cloud's own tools take them,
+such as AWS_PROFILE. For MinIO or R2, also set AWS_ENDPOINT_URL.
+
 Choose one way to process the input:
   --sql       A DuckDB query over the table input. Plain text has one column,
               line. CSV without a header has column0, column1 and so on. You can

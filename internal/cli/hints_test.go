@@ -42,6 +42,7 @@ func TestMistakesInPathsNameWhatHelps(t *testing.T) {
 		w.wantHelp(help, "--command", "cat", path)
 	}
 	w.wantHelp("ftp:// is not supported", "--command", "cat", "a.txt", "-o", "ftp://b/out")
+	w.wantHelp("AWS_ENDPOINT_URL", "--command", "cat", "s3://b/x", "--endpoint-url", "http://host")
 	w.wantHelp("it belongs under stages", "job.yaml")
 }
 
@@ -51,6 +52,24 @@ func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
 	w.wantHelp("customers.csv: no such file", "--sql", "FROM input JOIN 'customers.csv' USING (id)", "a.csv")
 	w.wantHelp("--table orders=FILE", "--sql", "FROM orders", "a.csv")
 	w.wantHelp("write gs://", "--sql", "FROM input, t", "--table", "t=gcs://b/t.csv", "a.csv")
+}
+
+func TestCredentialsInQueriesAreNotRepeated(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	w.want(w.run("", "submit", "--server", "127.0.0.1:1", "CREATE SECRET (TYPE s3); SELECT 1"), 2, "", "AWS_PROFILE")
+	for query, help := range map[string]string{
+		"LOAD httpfs; CREATE SECRET (TYPE s3, SECRET 'hush'); SELECT 1": "AWS_SECRET_ACCESS_KEY",
+		"CREATE PERSISTENT SECRET s (TYPE s3, SECRET 'hush'); SELECT 1": "AWS_SECRET_ACCESS_KEY",
+		"SET s3_region = 'a'; SET s3_secret_access_key = 'hush'":        "AWS_REGION",
+		"ATTACH 'dbname=a password=hush' AS p (TYPE postgres)":          "postgres://",
+		"FROM 'https://host/a.csv?X-Amz-Signature=hush'":                "curl",
+		"FROM read_csv('s3://id:hush@b/a.csv')":                         "environment",
+	} {
+		if got := w.run("", "run", query); !strings.Contains(got.stderr, help) || strings.Contains(got.stderr, "hush") {
+			t.Errorf("%s: want %q and no secret, got:\n%s", query, help, got.stderr)
+		}
+	}
 }
 
 func TestSkippedLinesAreReported(t *testing.T) {

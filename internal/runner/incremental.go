@@ -48,7 +48,7 @@ func checkIncremental(spec *pb.JobSpec, local Local) error {
 		return invalid("--retry-bad needs --incremental; other runs with --store retry their bad records anyway")
 	case !local.Incremental:
 	case local.Store == "":
-		return invalid("--incremental needs a place for its list of finished files: add --store FOLDER")
+		return invalid("--incremental needs a place for its list of finished files: add --store FOLDER, which can be in a bucket")
 	case local.Key != "":
 		return invalid("--key doesn't work with --incremental: give each job a --store of its own")
 	case spec.GetFollow() != nil:

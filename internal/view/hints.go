@@ -122,6 +122,9 @@ func FormatHint(f *pb.Failure, spec *pb.JobSpec, readsStdin bool) string {
 // unseenPath matches the errors of a worker that may not read a path, or that doesn't find it.
 var unseenPath = regexp.MustCompile(`--data-root|no such file|no file matches`)
 
+// unservedURL matches the error of a worker that may not open a URL.
+var unservedURL = regexp.MustCompile(`://\S+ lies outside`)
+
 // missingFile matches the errors of programs and Python libraries that don't find a file.
 var missingFile = regexp.MustCompile(`FileNotFoundError|No such file or directory|NO_SUCHFILE`)
 
@@ -130,6 +133,9 @@ var missingFile = regexp.MustCompile(`FileNotFoundError|No such file or director
 func UploadHint(f *pb.Failure, spec *pb.JobSpec) string {
 	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
 		return "if the code needs a file from this machine, such as a model, submit --upload-file PATH sends it to the workers"
+	}
+	if unservedURL.MatchString(f.GetMessage()) {
+		return "" // its files are not on this machine
 	}
 	folder := spec.GetSink().GetFiles().GetFolder()
 	aboutOutput := folder != "" && strings.Contains(f.GetMessage(), folder+" ")

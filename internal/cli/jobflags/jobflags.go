@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/runner/output"
 )
@@ -85,6 +86,11 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	job.Warning = cmp.Or(job.Warning, f.delayWarning(spec))
 	if err := listToLines(spec); err != nil {
 		return nil, err
+	}
+	for _, stage := range spec.GetStages() {
+		if err := script.RefuseCredentials(stage.GetSql()); err != nil {
+			return nil, err
+		}
 	}
 	if err := takeCopy(job); err != nil {
 		return nil, err

@@ -144,7 +144,7 @@ func ofTable(t *pb.Table, err error) error {
 		if formatFlag.MatchString(message) {
 			message += "\nFor a table, write such a flag as " + api.TableOption(t.GetName(), "FLAG=VALUE")
 		}
-		if strings.HasPrefix(message, t.GetName()+": ") {
+		if strings.HasPrefix(message, t.GetName()+": ") || strings.HasPrefix(message, t.GetName()+"/: ") {
 			return message
 		}
 		return "the table " + t.GetName() + ": " + message

@@ -94,7 +94,7 @@ func (l *listing) find(ctx context.Context) error {
 	}
 	none, err := "no such object, and no folder with files (hidden ones don't count)", l.list(ctx, folderPattern(key))
 	if len(l.files) == 0 && hasMeta(key) && !errors.Is(err, bucket.ErrUnavailable) {
-		none, denied, err = "no object matches", nil, l.listPattern(ctx, key)
+		none, denied, err = "no object matches (* stays in one folder, and **/* also matches in subfolders)", nil, l.listPattern(ctx, key)
 	}
 	if len(l.files) == 0 {
 		return cmp.Or[error](err, denied, &Problem{fmt.Errorf("%s: %s", l.entry, none), NoMatch})

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -63,6 +64,9 @@ func readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 		f := faults[0]
 		if f.Path = fieldPrefix.Replace(f.Path); strings.HasPrefix(f.Path, "files[") {
 			f.Path = "the path"
+		}
+		if ref.Path && location.Check(ref.Name) != nil { // the fault names the URL, without its secrets
+			return nil, q.Refuse(ref, "%s", f.String())
 		}
 		return nil, q.Refuse(ref, "%s: %s", api.Clip(ref.Name, maxNameBytes), fieldPrefix.Replace(f.String()))
 	}

@@ -16,6 +16,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"regexp"
 	"strings"
 	"unicode/utf8"
 
@@ -156,11 +157,19 @@ func refuse(format string, args ...any) error {
 	return &Refusal{Message: fmt.Sprintf(format, args...), Position: -1}
 }
 
-// show adds the query's line and a caret to the message.
+// credentials matches the places where DuckDB's users write secrets: CREATE SECRET, settings, connection
+// strings, and a URL's user and parameters.
+var credentials = regexp.MustCompile(`(?i)\bsecret\b[\w\s]*\(|\bs3_(secret|session)_|\bazure_storage_|\bpassword=|://[^\s']*(@|\?[\w-]+=)`)
+
+// show adds the query's line and a caret to the message. Errors end up in logs, so it hides a line with credentials.
 func (r *Refusal) show(query string) {
 	start := strings.LastIndexByte(query[:r.Position], '\n') + 1
 	line, _, _ := strings.Cut(query[start:], "\n")
 	head := fmt.Sprintf("LINE %d: ", strings.Count(query[:start], "\n")+1)
+	if credentials.MatchString(line) {
+		r.Message += "\n\n" + head + "(hidden, since it may hold a secret)"
+		return
+	}
 	caret := strings.Repeat(" ", len(head)+utf8.RuneCountInString(query[start:r.Position])) + "^"
 	r.Message += fmt.Sprintf("\n\n%s%s\n%s", head, strings.ReplaceAll(line, "\t", " "), caret)
 }

@@ -9,6 +9,7 @@ package script
 import (
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -18,10 +19,16 @@ import (
 // Read returns the query of a script, with its macros and views in place. It returns a *derive.Refusal
 // for a script that is wrong or not allowed.
 func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
+	if err := RefuseCredentials(sql); err != nil {
+		return nil, err
+	}
 	s := newSource(sql)
+	if at := slices.IndexFunc(s.tokens, func(t token) bool { return t.word == "`" }); at >= 0 {
+		return nil, s.refuse(at, `Parser Error: backticks are not supported: write a name as "my column", and a path as FROM 'orders/*.parquet'`)
+	}
 	statements := s.statements()
 	defined, text := &definitions{db: db, macros: map[key][]*macro{}}, ""
-	for _, statement := range statements {
+	for i, statement := range statements {
 		var err error
 		switch advice, refused := unsupported[s.token(statement.from).word]; {
 		case text != "":
@@ -31,6 +38,7 @@ func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
 			err = s.refuse(statement.from, "the dot commands of DuckDB's shell are not supported: remove the line, and use flags such as --output and --output-format")
 		case s.is(statement.from, "set") && s.is(statement.from+1, "variable"):
 			err = s.refuse(statement.from, "SET VARIABLE is not supported: write CREATE MACRO name() AS value, and call name()")
+		case s.loadsBuiltIn(statement) && i < len(statements)-1: // there is nothing to load
 		case s.is(statement.from, "create"):
 			err = defined.add(ctx, s, statement)
 		case refused:
@@ -52,6 +60,39 @@ func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
 
 func (s *source) statements() []span { return s.split(span{0, len(s.tokens)}, ";") }
 
+// loadsBuiltIn reports whether a statement installs or loads an extension that queries don't need here.
+func (s *source) loadsBuiltIn(statement span) bool {
+	builtIn := []string{"httpfs", "aws", "azure", "json", "parquet", "icu"}
+	return s.is(statement.from, "install", "load") && statement.to == statement.from+2 &&
+		slices.Contains(builtIn, strings.ToLower(s.token(statement.from+1).text))
+}
+
+// RefuseCredentials returns an error if a statement configures a bucket. It needs no DuckDB, so a client
+// can call it before a coordinator stores the script.
+func RefuseCredentials(sql string) error {
+	s := newSource(sql)
+	for _, statement := range s.statements() {
+		at := statement.from + 1
+		for s.is(at, "or", "replace", "persistent", "temporary", "global", "session") {
+			at++
+		}
+		switch name := s.token(at).word; {
+		case s.is(statement.from, "create") && name == "secret":
+			return s.refuse(statement.from, "CREATE SECRET is not supported: %s", useEnvironment)
+		case s.is(statement.from, "set") && bucketSetting.MatchString(name):
+			return s.refuse(statement.from, "SET %s is not supported: %s", name, useEnvironment)
+		}
+	}
+	return nil
+}
+
+// bucketSetting matches the names of DuckDB's settings for buckets.
+var bucketSetting = regexp.MustCompile(`^(s3|azure)_`)
+
+// useEnvironment is the advice for a statement that configures a bucket.
+const useEnvironment = "remove it, since a bucket's settings come from the environment; for S3, set AWS_PROFILE, " +
+	"or AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL (see docs/guides/locations.md)"
+
 // Mentions reports whether a word, a name or a string of a script satisfies is.
 func Mentions(sql string, is func(text string) bool) bool {
 	return slices.ContainsFunc(newSource(sql).tokens, func(t token) bool { return is(t.text) })
@@ -63,9 +104,10 @@ var unsupported = func() map[string]string {
 	for words, advice := range map[string]string{
 		"explain":          ": remove it, and add --explain to see the plan, or --stats FILE to measure a run",
 		"set reset pragma": ": use --time-zone, --slots and --max-memory for the time zone, the threads and the memory; other settings are fixed",
-		"install load force": ": no extension can be added, and json, parquet and icu are built in, so remove the statement; " +
+		"install load force": ": no extension can be added, and URLs, json, parquet and icu are built in, so remove the statement; " +
 			"to run another DuckDB, use --command",
-		"attach detach use import export": ", because a job has no database: export its tables as Parquet, and write FROM 'table.parquet'",
+		"attach detach use import export": ", because a job has no database: export its tables as Parquet, and write FROM 'table.parquet'; " +
+			"to write to PostgreSQL, use --output 'postgres://user@host/database?table=name'",
 		"insert update delete merge truncate alter drop comment": ", because a job changes no table: write a SELECT, " +
 			"and save its result with COPY (…) TO 'file' or --output",
 		"call": ": write SELECT * FROM the function",

@@ -1,6 +1,7 @@
 package excerpt
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"math"
@@ -9,7 +10,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/apache/arrow-go/v18/parquet"
+	"github.com/apache/arrow-go/v18/arrow"
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -136,8 +137,7 @@ func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r R
 	}
 	return []processor.Part{{
 		Name: p.Name, Given: p.Given, Folders: p.Folders, FromRow: from, ToRow: to, Whole: to-from == e.rowsBefore(math.MaxInt64),
-		Path: func() (string, error) { return e.path, nil }, Check: func() error { return nil },
-		Floats: fromFooter(e.path, format.ParquetFloats), Recorded: fromFooter(e.path, format.ParquetFields),
+		Path: func() (string, error) { return e.path, nil }, Check: func() error { return nil }, Floats: e.floats,
 	}}, nil
 }
 
@@ -176,14 +176,27 @@ func (e *excerpt) rowsBefore(row int64) (n int64) {
 	return n
 }
 
-// fromFooter returns a function that reads a list from a Parquet file; an empty one if it can't be opened.
-func fromFooter[T any](path string, read func(parquet.ReaderAtSeeker) []T) func() []T {
-	return func() []T {
-		file, err := os.Open(path)
-		if err != nil {
-			return nil
-		}
-		defer file.Close()
-		return read(file)
+// floats is Part.Floats.
+func (e *excerpt) floats() []string {
+	file, err := os.Open(e.path)
+	if err != nil {
+		return nil
 	}
+	defer file.Close()
+	return format.ParquetFloats(file)
+}
+
+// Recorded is Part.Recorded for any part, also a remote one.
+func Recorded(ctx context.Context, part processor.Part) ([]arrow.Field, error) {
+	switch {
+	case part.Recorded != nil:
+		return part.Recorded(), nil
+	case part.Object == nil:
+		return nil, nil
+	}
+	p, err := openPart(ctx, part)
+	if err != nil {
+		return nil, err
+	}
+	return format.ParquetFields(bytes.NewReader(p.footer.Empty())), nil
 }

@@ -127,7 +127,7 @@ type Part struct {
 	// Recorded returns the Arrow fields that a Parquet file's writer has recorded. It may be nil.
 	Recorded func() []arrow.Field
 	// Object opens a Parquet file in a bucket or on a web server; nil for other parts. Package excerpt turns
-	// such a part into parts that have Path, Floats and Recorded.
+	// such a part into parts that have Path and Floats.
 	Object func() (Object, error)
 }
 

@@ -25,14 +25,18 @@ func (r *run) parquet(ctx context.Context) error {
 	isSplit := slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole })
 	hidesRowNumber := format.Find(r.in.Columns, rowNumber) != nil
 	if isSplit && hidesRowNumber || hasWideDecimals(r.in, r.columns) {
-		r.findShaped(r.in.Parts)
+		if err := r.findShaped(ctx); err != nil {
+			return err
+		}
 		return r.records(ctx)
 	}
 	local, err := r.fetch(ctx, r.in, excerpt.Request{Selection: r.selection("batch")})
 	if err != nil {
 		return err
 	}
-	r.findShaped(local.Parts)
+	if err := r.findShaped(ctx); err != nil { // after the fetch, which reads many footers at once
+		return err
+	}
 	query, err := parquetQuery(local, r.columns, r.batchRows())
 	if err != nil {
 		return err
@@ -55,19 +59,24 @@ func (r *run) parquet(ctx context.Context) error {
 	return err
 }
 
-// findShaped sets r.shaped if all Parquet files of the batch record the same shapes.
-func (r *run) findShaped(parts []processor.Part) {
+// findShaped sets r.shaped if all Parquet files of the batch record the same shapes. It doesn't ask the
+// excerpts, because a batch without matching rows has none.
+func (r *run) findShaped(ctx context.Context) error {
 	isList := func(c *pb.Column) bool { return reader.ParseNested(c.GetType()).Kind == "LIST" }
-	unknown := len(parts) == 0 || slices.ContainsFunc(parts, func(p processor.Part) bool { return p.Recorded == nil })
-	if unknown || !slices.ContainsFunc(r.columns, isList) {
-		return
+	if !slices.ContainsFunc(r.columns, isList) {
+		return nil
 	}
-	r.shaped = r.shapedOf(parts[0].Recorded())
-	for _, part := range parts[1:] {
-		if len(r.shaped) > 0 && !slices.EqualFunc(r.shaped, r.shapedOf(part.Recorded()), arrow.Field.Equal) {
-			r.shaped = nil
+	var common []arrow.Field
+	for i, part := range r.in.Parts {
+		fields, err := excerpt.Recorded(ctx, part)
+		own := r.shapedOf(fields)
+		if len(own) == 0 || i > 0 && !slices.EqualFunc(common, own, arrow.Field.Equal) {
+			return err
 		}
+		common = own
 	}
+	r.shaped = common
+	return nil
 }
 
 // hasWideDecimals reports whether DuckDB would misread one of the wanted columns of Parquet files.

@@ -3,6 +3,7 @@
 package sql
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
@@ -11,23 +12,55 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 )
+
+func remotePart(url string, content []byte, rows int64) processor.Part {
+	return processor.Part{Name: url, Whole: true, ToRow: rows, Check: func() error { return nil }, Object: func() (processor.Object, error) {
+		return processor.Object{URL: url, Size: int64(len(content)), Copy: func(_ context.Context, offset, length int64, to io.Writer) error {
+			_, err := to.Write(content[offset:][:length])
+			return err
+		}}, nil
+	}}
+}
+
+// The first batch decides the output's types, even if all its row groups are skipped.
+func TestSkippedRowGroupsKeepTensors(t *testing.T) {
+	mark := arrow.MetadataFrom(map[string]string{"ARROW:extension:name": "arrow.fixed_shape_tensor", "ARROW:extension:metadata": `{"shape":[1,2]}`})
+	schema := arrow.NewSchema([]arrow.Field{{Name: "t", Type: arrow.FixedSizeListOf(2, arrow.PrimitiveTypes.Float64), Metadata: mark}}, nil)
+	table, err := array.TableFromJSON(memory.DefaultAllocator, schema, []string{`[{"t": [1, 2]}]`})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var file bytes.Buffer
+	if err := pqarrow.WriteTable(table, &file, 1, nil, pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema())); err != nil {
+		t.Fatal(err)
+	}
+	engine, noRows := NewEngine(Options{TempDir: t.TempDir()}), &pb.Selection{Table: "batch", Rows: &pb.Condition{Operator: "OR"}}
+	defer engine.Close()
+	step, out := engine.Step(&pb.SqlStep{Query: "SELECT t FROM batch", Selections: []*pb.Selection{noRows}}, nil), &collector{}
+	defer step.Close()
+	err = step.Run(t.Context(), &newAttempt(t).Attempt, parquetInput(columns("t DOUBLE[2]"), remotePart("s3://b/t.parquet", file.Bytes(), 1)), out)
+	if err != nil || len(out.rows) > 0 || !format.IsTensor(out.schema.Field(0)) {
+		t.Errorf("got %v, %v, %v; want a tensor column without rows", out.schema, out.rows, err)
+	}
+}
 
 func TestRemoteParquet(t *testing.T) {
 	const url = "s3://b/a.parquet"
 	path := filepath.Join(t.TempDir(), "a.parquet")
 	writeParquet(t, path, "SELECT range AS a, 2 * range AS b FROM range(5000)")
 	content, _ := os.ReadFile(path)
-	part := processor.Part{Name: url, Whole: true, ToRow: 5000, Check: func() error { return nil }, Object: func() (processor.Object, error) {
-		return processor.Object{URL: url, Size: int64(len(content)), Copy: func(_ context.Context, offset, length int64, to io.Writer) error {
-			_, err := to.Write(content[offset:][:length])
-			return err
-		}}, nil
-	}}
+	part := remotePart(url, content, 5000)
 	served, err := roots.Open([]string{t.TempDir()})
 	if err != nil {
 		t.Fatal(err)

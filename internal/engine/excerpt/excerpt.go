@@ -35,6 +35,9 @@ const (
 	requestBytes = 8 << 20
 )
 
+// dataPerMetadata enlarges the blocks of a file with a large schema or much metadata, which each excerpt repeats.
+const dataPerMetadata = 8
+
 // absent is the offset of the chunks that an excerpt lacks.
 const absent = 1 << 60
 
@@ -55,9 +58,13 @@ func (s span) holds(inner span) bool {
 // blocks divides the row groups among excerpts, and returns those that have any of some rows. The division is
 // the same for all batches, so that they can share excerpts.
 func (f *Footer) blocks(rows span) (blocks [][]group) {
-	first, bytes := 0, int64(0)
+	first, bytes, repeated := 0, int64(0), int64(0)
+	for _, field := range f.fields {
+		repeated += int64(len(field.value))
+	}
+	least := max(blockBytes, dataPerMetadata*repeated)
 	for i, g := range f.groups {
-		if bytes += g.bytes; bytes < blockBytes && i+1 < len(f.groups) {
+		if bytes += g.bytes; bytes < least && i+1 < len(f.groups) {
 			continue
 		}
 		if f.groups[first].firstRow < rows.to && rows.from < g.firstRow+g.rows {

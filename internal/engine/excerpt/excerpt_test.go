@@ -162,6 +162,7 @@ func TestHostileFooters(t *testing.T) {
 		"huge chunk":      changed(func(m *metadata.FileMetaData) { m.RowGroups[1].Columns[0].MetaData.TotalCompressedSize = 1<<63 - 1 }),
 		"negative offset": changed(func(m *metadata.FileMetaData) { m.RowGroups[1].Columns[0].MetaData.DataPageOffset = -8 }),
 		"huge group":      changed(func(m *metadata.FileMetaData) { *m.FileMetaData.Schema[0].NumChildren = 1<<31 - 1 }),
+		"shared chunks":   changed(func(m *metadata.FileMetaData) { m.RowGroups = slices.Repeat(m.RowGroups, 50) }),
 		"deep schema": changed(func(m *metadata.FileMetaData) {
 			m.FileMetaData.Schema = append(slices.Repeat(m.FileMetaData.Schema[:1], maxDepth), m.FileMetaData.Schema...)
 		}),
@@ -169,6 +170,17 @@ func TestHostileFooters(t *testing.T) {
 		if _, err := ReadFooter(t.Context(), serve(content).Object); !strings.HasPrefix(fmt.Sprint(err), "s3://b/x.parquet: can't be read as Parquet") {
 			t.Errorf("%s: %v", name, err)
 		}
+	}
+}
+
+func TestLargeMetadata(t *testing.T) {
+	f := &Footer{fields: []field{{value: make([]byte, blockBytes)}}, groups: slices.Repeat([]group{{rows: 1, bytes: blockBytes}}, 16)}
+	if n := len(f.blocks(span{0, 16})); n > 2 {
+		t.Errorf("%d excerpts repeat the metadata", n)
+	}
+	longText := append(binary.AppendUvarint([]byte{0x68}, maxPart+1), make([]byte, maxPart+2)...)
+	if err := new(Footer).decode(longText); err != errTooWide {
+		t.Errorf("a long value gives %v", err)
 	}
 }
 

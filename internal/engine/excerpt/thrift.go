@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"math"
 	"slices"
 
@@ -29,7 +30,7 @@ const maxPart = 16 << 20
 var (
 	errDamaged   = errors.New("its footer is damaged")
 	errEncrypted = errors.New("it is encrypted")
-	errTooWide   = errors.New("its schema or its metadata is too large")
+	errTooWide   = fmt.Errorf("its schema or its metadata has more than %d MiB: read a local copy", maxPart>>20)
 )
 
 // field is an encoded field of a footer.
@@ -54,13 +55,17 @@ func newCodec(data []byte) codec {
 // next returns the bytes of the next value.
 func (c codec) next(kind thrift.TType) ([]byte, error) {
 	rest := c.buffer.Bytes()
-	if c.Skip(context.Background(), kind) != nil {
+	err := c.Skip(context.Background(), kind)
+	refused, ok := errors.AsType[thrift.TProtocolException](err)
+	hasLongValue := ok && refused.TypeId() == thrift.SIZE_LIMIT && len(rest) > maxPart
+	switch size := len(rest) - c.buffer.Len(); {
+	case size > maxPart || hasLongValue:
+		return nil, errTooWide
+	case err != nil:
 		return nil, errDamaged
-	}
-	if size := len(rest) - c.buffer.Len(); size <= maxPart {
+	default:
 		return rest[:size], nil
 	}
-	return nil, errTooWide
 }
 
 // newLike and newIn allocate the structures of Arrow's library, whose types are internal.
@@ -90,6 +95,7 @@ func (f *Footer) decode(encoded []byte) error {
 		return err
 	}
 	data, rows := span{int64(len(magic)), f.of.size - trailerBytes - int64(len(encoded))}, int64(0)
+	room := 2 * data.size() // chunks that overlap would be fetched again and again; some writers overstate a size
 	for _, encoded := range groups {
 		g, err := decodeGroup(encoded)
 		if err != nil || g.rows < 0 || g.rows > math.MaxInt64-rows {
@@ -99,6 +105,9 @@ func (f *Footer) decode(encoded []byte) error {
 			continue
 		}
 		if len(g.chunks) != len(f.leaves) || slices.ContainsFunc(g.chunks, func(c chunk) bool { return !data.holds(c.span) }) {
+			return errDamaged
+		}
+		if room -= g.bytes; room < 0 {
 			return errDamaged
 		}
 		f.groups, rows = append(f.groups, group{rows, g.rows, g.bytes, encoded}), rows+g.rows

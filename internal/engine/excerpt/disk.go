@@ -120,7 +120,7 @@ func (d *Disk) release(e *excerpt, unfinished bool) {
 		}
 		e, f.unfinished = f.unfinished[0], f.unfinished[1:]
 	}
-	if e.users == 0 && !e.stays {
+	if e.users == 0 && !e.stays && !slices.Contains(e.folder.unfinished, e) {
 		d.remove(e)
 	}
 }

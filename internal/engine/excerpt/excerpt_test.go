@@ -88,6 +88,7 @@ func TestRequestsAndFiles(t *testing.T) {
 		{"its footer is cached", small, 0, 0, false, 0, 0},
 		{"a row needs its group", large, 0, 1, false, 3, 1},
 		{"the next row has the same excerpt", large, 1, 2, false, 0, 1},
+		{"a use of all its rows leaves it", large, 0, rows, false, 0, 1},
 		{"that makes room for a table", large, rows, 2 * rows, true, 2, 1},
 		{"a table stays", large, rows, 2 * rows, true, 0, 1},
 	} {

@@ -31,9 +31,12 @@ type Object struct {
 // Every method retries throttled, broken and stalled requests. It fails with an *Error, with the context's
 // error, or with the error of the content that it was given.
 type Bucket interface {
-	// List yields the objects whose keys begin with prefix and sort after `after`, in byte order. It omits
+	// List yields the objects whose keys begin with prefix and sort after `after`. It omits
 	// the markers that some tools write for folders. With oneLevel, it yields a folder in place of all keys
 	// that have a slash after the prefix, if the folder's own key sorts after `after`.
+	//
+	// A store is listed in byte order, or fails. Other buckets may have any order, so a caller can't
+	// continue after the last key that it got.
 	List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[Object, error]
 	// Stat describes an object. If there is none, the error matches fs.ErrNotExist.
 	Stat(ctx context.Context, key string) (Object, error)
@@ -58,7 +61,9 @@ var (
 	ErrChanged = errors.New("the object has changed")
 	// ErrUnavailable means that the retries ran out. A later request may succeed.
 	ErrUnavailable = errors.New("the server is unavailable")
-	// ErrRefused is any other answer that a retry would get, too, such as a missing bucket.
+	// ErrSetup means that this machine's network or settings don't lead to the bucket. Another's may.
+	ErrSetup = errors.New("the bucket can't be used from here")
+	// ErrRefused is any other answer that a retry would get, too.
 	ErrRefused = errors.New("the server refuses the request")
 )
 

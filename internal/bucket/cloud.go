@@ -142,12 +142,12 @@ func (b *cloud) List(ctx context.Context, prefix, after string, oneLevel bool) i
 				return
 			}
 			for _, o := range page {
-				if o.Key < last { // a caller that continues after a key would miss objects
+				if b.isStore && o.Key < last {
 					text := fmt.Sprintf("the bucket doesn't list objects in the order of their names: %s comes after %s", o.Key, last)
 					yield(Object{}, b.report(prefix, &failure{class: refused, text: text}))
 					return
 				}
-				if o.Key > max(last, after) && !yield(o, nil) {
+				if o.Key > after && o.Key != last && !yield(o, nil) {
 					return
 				}
 				last = o.Key

@@ -118,7 +118,7 @@ sso_role_name = reader
 	wantAnswers(t, open(t, "s3://logs?region=eu-west-1"), "environment in eu-west-1")
 	wantAnswers(t, open(t, "s3://logs?profile=role"), "assumed in us-east-1")
 	wantAnswers(t, open(t, "s3://logs?profile=process"), "x in us-east-1", "xx in us-east-1")
-	for profile, kind := range map[string]error{"broken": fs.ErrPermission, "sso": fs.ErrPermission, "absent": ErrRefused} {
+	for profile, kind := range map[string]error{"broken": fs.ErrPermission, "sso": fs.ErrPermission, "absent": ErrSetup} {
 		_, err := open(t, "s3://logs?profile="+profile).Stat(t.Context(), "a")
 		wantError(t, err, kind)
 	}
@@ -204,9 +204,9 @@ func TestCertificates(t *testing.T) {
 	t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sig="+secret)
 	for _, prefix := range []string{"", "s3://logs?endpoint=", "az://logs?account=a&endpoint="} {
 		_, err := open(t, prefix+s.URL).Stat(t.Context(), "a")
-		wantError(t, err, ErrRefused, "SSL_CERT_FILE")
+		wantError(t, err, ErrSetup, "SSL_CERT_FILE")
 		_, err = open(t, prefix+strings.Replace(serve(t, digits), "http", "https", 1)).Stat(t.Context(), "a")
-		wantError(t, err, ErrRefused, "doesn't use TLS")
+		wantError(t, err, ErrSetup, "doesn't use TLS")
 	}
 	t.Setenv("AWS_CA_BUNDLE", tempFile(t, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}))))
 	for _, profile := range []string{"[default]\n", "[default]\nservices = own\n[services own]\ns3 =\n  "} {

@@ -98,7 +98,7 @@ func (c *downloadCache) add(url string, resp *http.Response) (*download, error) 
 	d := &download{cache: c, url: url, readers: 1}
 	err := d.fill(resp.Body)
 	if _, local := errors.AsType[*fs.PathError](err); local {
-		err = &failure{class: refused, text: "the download can't be saved (" + err.Error() + "): set TMPDIR to a folder with more room"}
+		err = &failure{class: badSetup, text: "the download can't be saved (" + err.Error() + "): set TMPDIR to a folder with more room"}
 	}
 	same := c.find(url, d.version)
 	c.mu.Lock()

@@ -319,7 +319,7 @@ func (e emulated) largeCopy() {
 func (e emulated) missingBucket() {
 	b := open(e.T, strings.Replace(e.data.Root(""), e.data.Name, "absent", 1))
 	for _, err := range tryReading(e.T, b) {
-		wantError(e.T, err, ErrRefused, "://absent/a", "the bucket doesn't exist")
+		wantError(e.T, err, ErrSetup, "://absent/a", "the bucket doesn't exist")
 	}
 }
 

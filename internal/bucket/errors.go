@@ -26,6 +26,7 @@ const (
 	missing                  // no object has the key
 	changed                  // a condition failed: the object has another version, or has appeared
 	pastEnd                  // the range starts after the object's end
+	badSetup                 // see ErrSetup
 	noBucket
 	wrongRegion
 	denied
@@ -58,7 +59,7 @@ var codeClasses = map[string]class{
 	"RequestTimeout":                     transient,
 	"ServiceUnavailable":                 transient,
 	"SlowDown":                           transient,
-	"RequestTimeTooSkewed":               refused,
+	"RequestTimeTooSkewed":               badSetup,
 	"InvalidObjectState":                 refused,
 	"AuthorizationHeaderMalformed":       wrongRegion,
 	"IllegalLocationConstraintException": wrongRegion,
@@ -115,10 +116,10 @@ func classify(err error) *failure {
 		err = request.Err // the URL may hold a signature
 	}
 	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		return &failure{class: refused, text: err.Error() + ": check the address, or set SSL_CERT_FILE to the certificate of the server's authority"}
+		return &failure{class: badSetup, text: err.Error() + ": check the address, or set SSL_CERT_FILE to the certificate of the server's authority"}
 	}
 	if errors.Is(err, http.ErrSchemeMismatch) {
-		return &failure{class: refused, text: "the server doesn't use TLS: begin its address with http://"}
+		return &failure{class: badSetup, text: "the server doesn't use TLS: begin its address with http://"}
 	}
 	if strings.HasPrefix(err.Error(), "failed to parse Location header") { // net/http has no type for this
 		return &failure{class: refused, text: "the server redirects to an invalid URL"}
@@ -142,10 +143,12 @@ func (s *server) report(key string, f *failure) error {
 		kind, text = fs.ErrNotExist, "no such object"
 	case changed:
 		kind, text = ErrChanged, "the object has changed while it was in use: run the job again"
+	case badSetup:
+		kind = ErrSetup
 	case noBucket:
-		text = "the bucket doesn't exist: check its name and the endpoint, or create it"
+		kind, text = ErrSetup, "the bucket doesn't exist: check its name and the endpoint, or create it"
 	case wrongRegion:
-		text = "the bucket is in another region (" + text + "): set AWS_REGION, or add ?region=NAME to the data root or store"
+		kind, text = ErrSetup, "the bucket is in another region ("+text+"): set AWS_REGION, or add ?region=NAME to the data root or store"
 	case denied:
 		kind, text = fs.ErrPermission, "access is denied ("+text+"): the credentials need "+advice.permissions
 	case badCredentials:

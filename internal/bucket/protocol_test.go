@@ -7,6 +7,7 @@ import (
 	"io"
 	"io/fs"
 	"net/http"
+	"net/url"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -103,7 +104,7 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 	}{
 		{"s3", 403, "AccessDenied", fs.ErrPermission, "s3:GetObject"},
 		{"s3", 400, "ExpiredToken", fs.ErrPermission, "aws sso login"},
-		{"s3", 301, "PermanentRedirect", ErrRefused, "AWS_REGION"},
+		{"s3", 301, "PermanentRedirect", ErrSetup, "AWS_REGION"},
 		{"az", 403, "AuthorizationPermissionMismatch", fs.ErrPermission, "Storage Blob Data Reader"},
 		{"az", 403, "AuthenticationFailed", fs.ErrPermission, "have expired"},
 		{"gs", 401, "", fs.ErrPermission, "no credentials were found: run `gcloud"},
@@ -133,7 +134,7 @@ func TestTheRegionIsCorrectedOnce(t *testing.T) {
 			t.Errorf("got %v, want one request more than two", got)
 		}
 		_, err = b.Stat(t.Context(), "eu-west-2")
-		wantError(t, err, ErrRefused, "another region")
+		wantError(t, err, ErrSetup, "another region")
 	}
 }
 
@@ -156,7 +157,7 @@ func TestListingsFollowAllPages(t *testing.T) {
 	}
 }
 
-func TestPagesOutOfOrderFail(t *testing.T) {
+func TestOnlyAStoreNeedsOrderedPages(t *testing.T) {
 	b, _ := fake(t, location.Google, func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, map[string]string{
 			"":  `{"items": [{"name": "c"}, {"name": "a"}], "nextPageToken": "1"}`,
@@ -164,8 +165,10 @@ func TestPagesOutOfOrderFail(t *testing.T) {
 			"2": `{"items": [{"name": "b"}]}`,
 		}[r.FormValue("pageToken")])
 	})
-	_, err := keys(t, b, "", "", false)
-	wantError(t, err, ErrRefused, "b comes after c")
+	got, err := keys(t, b, "", "", false)
+	if err != nil || len(got) != 3 {
+		t.Errorf("got %q, %v", got, err)
+	}
 	b.isStore = true
 	_, err = keys(t, b, "", "", false)
 	wantError(t, err, ErrRefused, "a comes after c")
@@ -269,4 +272,26 @@ func TestS3DeletesInBatches(t *testing.T) {
 		fmt.Fprint(w, "<DeleteResult><Error><Key>b</Key><Code>AccessDenied</Code></Error></DeleteResult>")
 	})
 	wantError(t, b.Delete(t.Context(), "a", "b"), fs.ErrPermission, "s3:DeleteObject")
+}
+
+func TestS3ObjectWithAnyExpiresHeader(t *testing.T) {
+	b, _ := fake(t, location.S3, func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Expires", "0")
+		digits(w, r)
+	})
+	b.retryTime = 0
+	wantContent(t, b, Object{Key: "a"}, 0, 2, "01")
+}
+
+func TestS3UsesTheHostsOfTheAWSTools(t *testing.T) {
+	isolate(t)
+	nameHost := &http.Transport{Proxy: func(r *http.Request) (*url.URL, error) { return nil, &failure{text: r.URL.Host} }}
+	for endpoint, host := range map[string]string{"": "logs.s3.eu-west-1.", "https://s3.dualstack.eu-west-1.amazonaws.com": "logs.s3.dualstack."} {
+		b := open(t, "s3://logs").(*cloud)
+		var err error
+		b.connect, err = openS3("logs", Settings{Endpoint: endpoint, Region: "eu-west-1"}, transport{b.server, nameHost})
+		ok(t, err)
+		_, err = b.Stat(t.Context(), "a")
+		wantError(t, err, ErrRefused, host)
+	}
 }

@@ -71,7 +71,7 @@ func (s *server) retry(ctx context.Context, key string, request func() error) er
 			if service, ok := services[s.location.Scheme]; ok {
 				address = "endpoint (" + service.endpointVariable + ")"
 			}
-			return s.report(key, &failure{class: refused, text: "the server can't be reached (" + f.text + "): check its " + address + " and the network"})
+			return s.report(key, &failure{class: badSetup, text: "the server can't be reached (" + f.text + "): check its " + address + " and the network"})
 		case s.isStore && try == fewTries, spent >= s.retryTime:
 			return s.report(key, &failure{class: transient, text: fmt.Sprintf("the server is unavailable after %d tries (%s)", try, f.text)})
 		case prolonged:

@@ -22,7 +22,7 @@ func TestHowLongRequestsAreRetried(t *testing.T) {
 		"throttled":      {err: responseFailure(503, "SlowDown", ""), kind: ErrUnavailable, answered: true, long: true},
 		"closed":         {err: io.EOF, kind: ErrUnavailable, long: true},
 		"outage":         {err: unknownHost, kind: ErrUnavailable, answered: true, long: true},
-		"wrong endpoint": {err: unknownHost, kind: ErrRefused},
+		"wrong endpoint": {err: unknownHost, kind: ErrSetup},
 		"store":          {err: io.EOF, kind: ErrUnavailable, answered: true, store: true},
 	} {
 		synctest.Test(t, func(t *testing.T) { // the clock is simulated

@@ -75,8 +75,10 @@ func (s *s3) core(ctx context.Context, region string) (_ *minio.Core, err error)
 		MaxRetries: 1,
 	})
 	if err != nil {
-		return nil, &failure{class: refused, text: err.Error()}
+		return nil, &failure{class: badSetup, text: err.Error()}
 	}
+	// minio-go would always use these hosts, which firewalls and private DNS that suit the AWS tools may not know.
+	core.SetS3EnableDualstack(strings.Contains(s.endpoint.Host, ".dualstack."))
 	return core, nil
 }
 
@@ -87,7 +89,11 @@ type contextTransport struct {
 }
 
 func (t contextTransport) RoundTrip(req *http.Request) (*http.Response, error) {
-	return t.transport.RoundTrip(req.WithContext(t.ctx))
+	resp, err := t.transport.RoundTrip(req.WithContext(t.ctx))
+	if err == nil {
+		resp.Header.Del("Expires") // an object's writer may set any text, and minio-go fails unless it is a date
+	}
+	return resp, err
 }
 
 func s3Object(o minio.ObjectInfo) Object {

@@ -32,11 +32,11 @@ func openS3(name string, s Settings, t transport) (connector, error) {
 			config.WithHTTPClient(awshttp.NewBuildableClient().WithTimeout(loginTimeout)), config.WithLogger(logging.Nop{}),
 			config.WithCredentialsCacheOptions(func(o *aws.CredentialsCacheOptions) { o.ExpiryWindow = renewalMargin }))
 		if err != nil {
-			return nil, &failure{class: refused, text: "the AWS configuration can't be used (" + err.Error() + "): check the profile's name and ~/.aws/config"}
+			return nil, &failure{class: badSetup, text: "the AWS configuration can't be used (" + err.Error() + "): check the profile's name and ~/.aws/config"}
 		}
 		endpoint, err := s3Endpoint(ctx, s, cfg)
 		if err != nil {
-			return nil, &failure{class: refused, text: err.Error()}
+			return nil, &failure{class: badSetup, text: err.Error()}
 		}
 		c := &s3{bucket: name, endpoint: endpoint, region: cfg.Region, redirected: redirected, transport: withCABundle(t, cfg)}
 		if hasCredentials(ctx, cfg.Credentials) {

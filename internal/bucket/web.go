@@ -70,7 +70,7 @@ func (w *web) request(ctx context.Context, key, span string) (*http.Response, er
 	resp.Body.Close()
 	f := responseFailure(resp.StatusCode, "", "")
 	if f.class == denied || f.class == badCredentials {
-		f = &failure{kind: fs.ErrPermission, text: "access is denied (" + f.text + "): use a public address, or a signed one that has not expired"}
+		f = &failure{kind: fs.ErrPermission, text: "access is denied (" + f.text + "): use a public address, or pipe the file in"}
 	}
 	return nil, f
 }

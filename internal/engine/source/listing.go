@@ -24,7 +24,7 @@ import (
 const (
 	// pageKeys is how many keys a server lists in one answer.
 	pageKeys = 1000
-	// fewFolders is the most folders that a page may span for its prefix to be listed folder by folder.
+	// fewFolders is the most folders that the pages so far may span for their prefix to be listed folder by folder.
 	// Smaller folders would take far more requests than pages do.
 	fewFolders = 8
 )
@@ -41,6 +41,7 @@ type listing struct {
 
 	lock    sync.Mutex
 	files   []*pb.Fragment
+	keys    map[string]bool // of files
 	skipped map[string]bool // as in walker
 	logs    map[string]bool // the URLs of folders that may be the log of a lakeFormat
 }
@@ -78,6 +79,7 @@ func listURLs(ctx context.Context, src *pb.Source, o Options) ([]*listing, error
 // find takes the entry for an object, or else for a folder, or else for a pattern.
 func (l *listing) find(ctx context.Context) error {
 	key := l.entry.Key
+	l.keys = map[string]bool{}
 	var denied error // S3 also denies a missing object, to a caller who may not list the whole bucket
 	if l.entry.IsWeb() || key != "" && !strings.HasSuffix(key, "/") {
 		switch o, err := l.bucket.Stat(ctx, key); {
@@ -86,22 +88,26 @@ func (l *listing) find(ctx context.Context) error {
 			return l.add(o)
 		case l.entry.IsWeb() && strings.Contains(location.WithoutQuery(l.entry.String()), "*"):
 			return fmt.Errorf("%w (a web server can't be listed, so name each file)", err)
-		case l.entry.IsWeb(), errors.Is(err, bucket.ErrUnavailable):
+		case l.entry.IsWeb(), failsAllKeys(err):
 			return err
 		case !errors.Is(err, fs.ErrNotExist) && !isOutside(err):
 			denied = err
 		}
 	}
 	none, err := "no such object, and no folder with files (hidden ones don't count)", l.list(ctx, folderPattern(key))
-	if len(l.files) == 0 && hasMeta(key) && !errors.Is(err, bucket.ErrUnavailable) {
+	if len(l.files) == 0 && hasMeta(key) && !failsAllKeys(err) {
 		none, denied, err = "no object matches (* stays in one folder, and **/* also matches in subfolders)", nil, l.listPattern(ctx, key)
 	}
-	if len(l.files) == 0 {
-		return cmp.Or[error](err, denied, &Problem{fmt.Errorf("%s: %s", l.entry, none), NoMatch})
+	if len(l.files) == 0 && !failsAllKeys(err) {
+		return cmp.Or[error](denied, err, &Problem{fmt.Errorf("%s: %s", l.entry, none), NoMatch})
 	}
 	slices.SortFunc(l.files, func(a, b *pb.Fragment) int { return byFolder(a.Path, b.Path) })
-	l.files = slices.CompactFunc(l.files, func(a, b *pb.Fragment) bool { return a.Path == b.Path })
 	return err
+}
+
+// failsAllKeys reports whether a request about another key would have failed, too.
+func failsAllKeys(err error) bool {
+	return errors.Is(err, bucket.ErrUnavailable) || errors.Is(err, bucket.ErrSetup)
 }
 
 func (l *listing) listPattern(ctx context.Context, pattern string) error {
@@ -116,40 +122,38 @@ func (l *listing) listPattern(ctx context.Context, pattern string) error {
 	return nil
 }
 
-// keyRange is the keys that have a prefix, and sort after a key.
-type keyRange struct{ prefix, after string }
-
-// list adds the objects that a pattern matches. Each round lists the folders that the last one has left.
+// list adds the objects that a pattern matches. Each round lists the folders that the last one has left. It
+// lists them from their start, because servers differ in the order of keys.
 func (l *listing) list(ctx context.Context, p keyPattern) (err error) {
 	p.withHidden = l.withHidden
-	for ranges := []keyRange{{prefix: p.prefix()}}; len(ranges) > 0 && err == nil; {
-		left := make([][]keyRange, len(ranges))
-		err = Options{Threads: bucket.Requests}.each(ctx, len(ranges), func(i int) error {
-			last, err := l.listFlat(ctx, p, ranges[i])
-			if err == nil && last != "" {
-				left[i], err = l.listLevel(ctx, p, keyRange{ranges[i].prefix, last})
+	for prefixes := []string{p.prefix()}; len(prefixes) > 0 && err == nil; {
+		left := make([][]string, len(prefixes))
+		err = Options{Threads: bucket.Requests}.each(ctx, len(prefixes), func(i int) error {
+			stopped, err := l.listFlat(ctx, p, prefixes[i])
+			if stopped {
+				left[i], err = l.listLevel(ctx, p, prefixes[i])
 			}
 			return err
 		})
-		ranges = slices.Concat(left...)
+		prefixes = slices.Concat(left...)
 	}
 	return err
 }
 
-// listFlat adds the objects of a range. It stops after a full page that lies mostly in a few folders, or in
-// folders that can't match, and returns that page's last key.
-func (l *listing) listFlat(ctx context.Context, p keyPattern, r keyRange) (last string, err error) {
-	var keys, inFolders, folders int // of the page; the folders are those that may match
-	previous := ""
-	for o, err := range l.bucket.List(ctx, r.prefix, r.after, false) {
+// listFlat adds the objects with a prefix. It stops after a full page that lies mostly in folders, if few of
+// the folders so far may match.
+func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (stopped bool, err error) {
+	var keys, inFolders int // of the page
+	folders, previous := 0, ""
+	for o, err := range l.bucket.List(ctx, prefix, "", false) {
 		if err == nil && l.matches(p, o.Key) {
 			err = l.add(o)
 		}
 		if err != nil {
-			return "", err
+			return false, err
 		}
-		if name, _, ok := strings.Cut(strings.TrimPrefix(o.Key, r.prefix), "/"); ok {
-			if inFolders++; name != previous && l.matches(p, r.prefix+name+"/") {
+		if name, _, ok := strings.Cut(strings.TrimPrefix(o.Key, prefix), "/"); ok {
+			if inFolders++; name != previous && l.matches(p, prefix+name+"/") {
 				folders++
 			}
 			previous = name
@@ -158,24 +162,21 @@ func (l *listing) listFlat(ctx context.Context, p keyPattern, r keyRange) (last 
 			continue
 		}
 		if inFolders > pageKeys/2 && folders <= fewFolders {
-			return o.Key, nil
+			return true, nil
 		}
-		keys, inFolders, folders = 0, 0, 0
+		keys, inFolders = 0, 0
 	}
-	return "", nil
+	return false, nil
 }
 
-// listLevel adds the objects of a range that are in none of its folders, and returns the folders that may
-// have more. It lists from the start, because servers differ on a folder that holds r.after.
-func (l *listing) listLevel(ctx context.Context, p keyPattern, r keyRange) (folders []keyRange, err error) {
-	for o, err := range l.bucket.List(ctx, r.prefix, "", true) {
+// listLevel adds the objects with a prefix that are in none of its folders, and returns the folders that may
+// have more.
+func (l *listing) listLevel(ctx context.Context, p keyPattern, prefix string) (folders []string, err error) {
+	for o, err := range l.bucket.List(ctx, prefix, "", true) {
 		switch {
 		case err != nil, !l.matches(p, o.Key):
-		case o.Folder && strings.HasPrefix(r.after, o.Key):
-			folders = append(folders, keyRange{o.Key, r.after})
-		case o.Key <= r.after:
 		case o.Folder:
-			folders = append(folders, keyRange{prefix: o.Key})
+			folders = append(folders, o.Key)
 		default:
 			err = l.add(o)
 		}
@@ -202,7 +203,14 @@ func (l *listing) matches(p keyPattern, key string) bool {
 	return ok
 }
 
+// add ignores an object that was listed before.
 func (l *listing) add(o bucket.Object) error {
+	l.lock.Lock()
+	defer l.lock.Unlock()
+	if l.keys[o.Key] {
+		return nil
+	}
+	l.keys[o.Key] = true
 	if l.count.Add(1) > api.MaxFragments && !l.growing {
 		return Problemf("%s: the source holds more than %d files: give them in several jobs", l.entry, api.MaxFragments)
 	}
@@ -210,8 +218,6 @@ func (l *listing) add(o bucket.Object) error {
 	f := &pb.Fragment{Path: path, Name: location.WithoutQuery(path), Version: o.Version}
 	modified := time.Unix(max(o.Modified.Unix(), 0), 0) // only listings have fractions, and a web server may give no time
 	measure(f, &roots.Info{Bytes: o.Size, Modified: modified})
-	l.lock.Lock()
-	defer l.lock.Unlock()
 	l.files = append(l.files, f)
 	return nil
 }

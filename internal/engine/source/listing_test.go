@@ -22,7 +22,7 @@ import (
 // keyBucket is a bucket of empty objects, which counts the pages of its listings.
 type keyBucket struct {
 	bucket.Bucket
-	keys     []string // sorted
+	keys     []string // in the order of listings
 	listable string   // the prefix that may be listed
 	pages    atomic.Int64
 }
@@ -44,20 +44,20 @@ func (b *keyBucket) List(_ context.Context, prefix, after string, oneLevel bool)
 			yield(bucket.Object{}, &bucket.Error{Kind: fs.ErrPermission})
 			return
 		}
-		listed := 0
+		listed := map[string]bool{}
 		for _, key := range b.keys {
 			rest, inside := strings.CutPrefix(key, prefix)
 			o := bucket.Object{Key: key}
 			if name, _, deeper := strings.Cut(rest, "/"); deeper && oneLevel {
 				o = bucket.Object{Key: prefix + name + "/", Folder: true}
 			}
-			if !inside || o.Key <= after {
+			if !inside || o.Key <= after || listed[o.Key] {
 				continue
 			}
-			if listed++; listed > pageKeys && listed%pageKeys == 1 {
+			if listed[o.Key] = true; len(listed) > pageKeys && len(listed)%pageKeys == 1 {
 				b.pages.Add(1)
 			}
-			if after = o.Key; !yield(o, nil) {
+			if !yield(o, nil) {
 				return
 			}
 		}
@@ -124,7 +124,7 @@ func TestListingTakesFewPages(t *testing.T) {
 		entry, listable string
 		files, pages    int
 	}{
-		{"large", "large/", 6002, 9},
+		{"large", "large/", 6002, 10},
 		{"large/*.csv", "large/", 2, 3},
 		{"large/[3]/*", "large/", 1500, 5},
 		{"small/*/x.csv", "small/", 6000, 7},
@@ -149,5 +149,18 @@ func TestLakesOfObjectsAreRefused(t *testing.T) {
 		if _, err := b.find(t.Context(), entry); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%s: got %v, want %s", entry, err, want)
 		}
+	}
+}
+
+// A hierarchical namespace lists a/ before a-b/, though a slash is the larger byte.
+func TestListingNeedsNoOrder(t *testing.T) {
+	b := &keyBucket{}
+	for _, folder := range []string{"a", "a-b"} {
+		for i := range pageKeys + 1 {
+			b.keys = append(b.keys, fmt.Sprintf("%s/%04d", folder, i))
+		}
+	}
+	if got, err := b.find(t.Context(), ""); !slices.Equal(got, b.keys) {
+		t.Errorf("%d of %d files, %v", len(got), len(b.keys), err)
 	}
 }

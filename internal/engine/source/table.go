@@ -9,6 +9,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
@@ -36,7 +37,9 @@ func tableFragments(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment
 		return t.GetFiles().GetFragments(), nil
 	}
 	fragments, err := relist(ctx, t, o)
-	if err != nil {
+	if errors.Is(err, bucket.ErrUnavailable) { // a stream waits out an outage
+		return nil, TableFailure(t, RequestFailure(err))
+	} else if err != nil {
 		return nil, processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
 	}
 	return fragments, nil

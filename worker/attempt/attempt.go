@@ -160,7 +160,7 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 		err = live.tooManySkipped(lease.GetMaySkip())
 	}
 	if failed := unread.Load(); failed != nil && (err != nil || !survivesRead(outcome, job)) {
-		err = failed
+		err = withoutFreeRerun(failed, lease, job)
 	}
 	if d := damage.Load(); d != nil { // no retry can help, and neither the worker nor a record is at fault
 		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
@@ -185,6 +185,17 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 		outcome.Class, outcome.Failure = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, bad
 	}
 	return outcome
+}
+
+// withoutFreeRerun makes a failed request use up the attempt of a batch that has no retries. The ledger would
+// take UNABLE to mean that its program has not started, and give it to another worker.
+func withoutFreeRerun(failed *processor.Failure, lease *pb.Lease, job *pb.JobContext) *processor.Failure {
+	spec := job.GetSpec()
+	noRetries := spec != nil && spec.Retries != nil && spec.GetRetries() == 0
+	if noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", failed)
+	}
+	return failed
 }
 
 // survivesRead reports whether an attempt's success counts although an object could not be read. A batch of

@@ -269,3 +269,48 @@ func TestObjectThatFailsDuringAJob(t *testing.T) {
 	})
 	w.fails(w.answerOf("SELECT count(*) FROM input", "--format", "lines", "--max-bad", "100000", "s3://lake/a.csv"), "s3://lake/a.csv has changed since it was planned")
 }
+
+func TestObjectsThatAJoinLeavesOut(t *testing.T) {
+	w, s3 := withS3(t)
+	s3.put("a.csv", "k\n1\n2\n")
+	s3.put("t/day=1/a.csv", "k\n1\n")
+	s3.put("t/day=2/a.csv", "k\n2\n")
+	w.done(w.answerOf("FROM input JOIN 's3://lake/t' t USING (k) WHERE t.day = 2", "s3://lake/a.csv"), "k,day\n2,2\n")
+	if requests, _ := s3.counts("day=1"); requests > 0 {
+		t.Errorf("%d requests to a file that is left out", requests)
+	}
+	// Without the first day, its key would seem to have no partner.
+	w.done(w.answerOf("FROM input LEFT JOIN 's3://lake/t' t USING (k) WHERE t.day IS DISTINCT FROM 1", "s3://lake/a.csv"), "k,day\n2,2\n")
+}
+
+func TestWorkerThatCannotReachTheBucket(t *testing.T) {
+	w, s3 := withS3(t)
+	s3.put("a.txt", "one\n")
+	c := w.newCluster(0)
+	c.start("w1", "--data-root", "s3://lake?profile=absent")
+	w.fails(c.submit("--command", "cat", "s3://lake/a.txt"), "no eligible worker", "AWS configuration")
+	c.start("w2", "--data-root", "s3://lake")
+	c.attached("w2")
+	w.done(c.submit("--command", "cat", "s3://lake/a.txt"), "one\n")
+}
+
+func TestDeniedReadStartsNoProgramTwice(t *testing.T) {
+	w, s3 := withS3(t)
+	s3.put("a.txt.gz", gzipOf(strings.Repeat("x\n", 5<<20)))
+	s3.intercept(func(_ string, r *http.Request) int {
+		var from int
+		if _, _ = fmt.Sscanf(r.Header.Get("Range"), "bytes=%d-", &from); from > 5<<20 {
+			return http.StatusForbidden
+		}
+		return 0
+	})
+	c := w.newCluster(0)
+	c.start("w1", "--data-root", "s3://lake")
+	c.start("w2", "--data-root", "s3://lake")
+	c.attached("w1")
+	c.attached("w2")
+	w.fails(c.submit("--retries", "0", "--shell", "--command", "echo >> "+strconv.Quote(w.path("starts"))+"; wc -l", "s3://lake/a.txt.gz"), "denied")
+	if starts := len(w.read("starts")); starts != 1 {
+		t.Errorf("the program has started %d times", starts)
+	}
+}

@@ -149,9 +149,13 @@ func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
 		p.plan.Fragments = all[:min(len(all), 1)]
 	}
 	if left := len(all) - len(p.plan.Fragments); left > 0 {
-		p.plan.Notes = append(p.plan.Notes, fmt.Sprintf("%d of %d files can't match, and are not read", left, len(all)))
+		p.plan.Notes = append(p.plan.Notes, leftOutNote(left, len(all)))
 	}
 	return ctx.Err()
+}
+
+func leftOutNote(left, all int) string {
+	return fmt.Sprintf("%d of %d files can't match, and are not read", left, all)
 }
 
 // filterFiles divides files by a condition on their names and on the columns of their folders. If the condition

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
@@ -15,7 +16,7 @@ import (
 // An object that a query's condition on folders leaves out should cost no request. But only the files'
 // columns prove what the condition means. So the planner first holds back the objects that the condition
 // seems to leave out, and finds the columns in the others. If leaveOut then doesn't agree, planning starts
-// again with all objects.
+// again with all objects. The same holds for the other tables of a job that is one query.
 
 // errHeldBack ends a planning that has held back objects which the job needs.
 var errHeldBack = errors.New("the plan lacks some objects")
@@ -31,7 +32,7 @@ func (p *planner) holdBack(ctx context.Context) {
 	for _, name := range folderKeys(src, fragments) {
 		folders = append(folders, &pb.Column{Name: name, Type: reader.FolderType(p.folderValues(name))})
 	}
-	if condition := derive.LikelyFileCondition(ctx, p.queries, p.onlyQuery(), append(format.NamesOf(folders), "filename")); condition != "" {
+	if condition := derive.LikelyFileCondition(ctx, p.queries, p.onlyQuery(), p.tableName, append(format.NamesOf(folders), "filename")); condition != "" {
 		p.plan.Fragments, p.heldBack = p.filterFiles(ctx, fragments, folders, condition, p.clock())
 	}
 	if len(p.plan.Fragments) == 0 { // one file gives the columns
@@ -41,6 +42,9 @@ func (p *planner) holdBack(ctx context.Context) {
 
 // onlyQuery returns the job's first query if nothing else reads the source; otherwise "".
 func (p *planner) onlyQuery() string {
+	if p.tableName != "" {
+		return p.tableQuery
+	}
 	if p.graph == nil || len(p.graph.stages) == 0 || p.graph.source.readers != 1 {
 		return ""
 	}
@@ -52,10 +56,47 @@ func (p *planner) allFiles() []*pb.Fragment {
 	return append(slices.Clip(p.plan.GetFragments()), p.heldBack...)
 }
 
-// withAllObjects returns a new planner of the same job that holds nothing back.
-func (p *planner) withAllObjects() *planner {
+// mayHoldBack reports whether a table has objects, and only one run of one query reads them.
+func (p *planner) mayHoldBack(t *pb.Table) bool {
+	isOneQuery := len(api.Stages(p.spec)) == 1 && p.spec.GetFollow() == nil
+	return isOneQuery && !p.opensTables && slices.ContainsFunc(t.GetFiles().GetFragments(), source.IsObject)
+}
+
+// leaveOutOfTables proves that a query needs none of the objects that its tables hold back.
+func (b *builder) leaveOutOfTables(ctx context.Context, query string) error {
+	for _, files := range b.holdingTables() {
+		table := &derive.Relation{Name: files.tableName, Columns: files.columns}
+		condition, err := derive.TableCondition(ctx, b.queries, query, b.sourceTable(b.flow.columns), table, format.NamesOf(files.folders))
+		if err != nil || condition == "" {
+			return errHeldBack
+		}
+		if needed, _ := files.filterFiles(ctx, files.heldBack, files.folders, condition, b.clock()); len(needed) > 0 {
+			return errHeldBack
+		}
+		files.source.Note(leftOutNote(len(files.heldBack), len(files.allFiles())))
+		files.heldBack = nil
+	}
+	return nil
+}
+
+// holdingTables returns the planners of the tables that hold back objects.
+func (p *planner) holdingTables() (holding []*planner) {
+	for _, t := range p.tables {
+		if files := p.described[t]; files != nil && len(files.heldBack) > 0 {
+			holding = append(holding, files)
+		}
+	}
+	return holding
+}
+
+func (p *planner) holdsBack() bool { return len(p.heldBack) > 0 || len(p.holdingTables()) > 0 }
+
+// withMoreObjects returns a new planner of the same job. It holds back nothing of the tables or, if they have
+// held back nothing, nothing at all.
+func (p *planner) withMoreObjects() *planner {
 	again := newPlanner(p.job, p.deps)
-	again.opensAll, again.now, again.planOnly, again.measured = true, p.now, p.planOnly, p.measured
+	again.opensTables, again.opensAll = true, len(p.holdingTables()) == 0
+	again.now, again.planOnly, again.measured = p.now, p.planOnly, p.measured
 	return again
 }
 

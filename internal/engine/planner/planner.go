@@ -100,8 +100,8 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 
 func (p *planner) run(ctx context.Context) (*pb.Plan, error) {
 	plan, err := p.runOnce(ctx)
-	if failed, _ := errors.AsType[*processor.Failure](err); len(p.heldBack) > 0 && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
-		return p.withAllObjects().runOnce(ctx) // the query may also name a column that only those objects have
+	if failed, _ := errors.AsType[*processor.Failure](err); p.holdsBack() && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
+		return p.withMoreObjects().run(ctx) // the query may also name a column that only those objects have
 	}
 	return plan, err
 }
@@ -169,8 +169,10 @@ type planner struct {
 
 	declaredFolders []*pb.Column // the folders' columns in source.types
 
-	heldBack []*pb.Fragment // see holdBack; nil once leaveOut has agreed
-	opensAll bool           // nothing is held back
+	heldBack    []*pb.Fragment // see holdBack; nil once leaveOut has agreed
+	opensAll    bool           // nothing is held back
+	opensTables bool           // nothing of the tables is held back
+	tableQuery  string         // the only reader of the table that this planner describes; empty if it needs all objects
 }
 
 func (p *planner) close() {
@@ -272,7 +274,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		return err
 	}
 	b, err := p.build(ctx)
-	if err == nil && len(p.heldBack) > 0 {
+	if err == nil && p.holdsBack() {
 		err = errHeldBack
 	}
 	if err == nil {

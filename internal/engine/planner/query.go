@@ -52,6 +52,9 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 			return err
 		}
 	}
+	if err := b.leaveOutOfTables(ctx, s.GetSql()); err != nil {
+		return err
+	}
 	for _, name := range d.PerBatch {
 		b.plan.Notes = append(b.plan.Notes, "stage "+b.name+": "+name+"() is evaluated again for each batch and each retry")
 	}

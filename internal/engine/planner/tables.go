@@ -167,6 +167,9 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 			p.plan.Notes = append(p.plan.Notes, note)
 		}},
 	}
+	if p.described[t] = files; p.mayHoldBack(t) {
+		files.tableQuery, files.now = p.spec.GetStages()[0].GetSql(), p.clock()
+	}
 	defer files.source.Uploads.Close()
 	defer files.pins.close()
 	if err := files.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]); err != nil {
@@ -181,7 +184,7 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 	if err := files.typeColumns(ctx); err != nil {
 		return files.pins.restorePaths(err)
 	}
-	t.Columns, p.described[t] = files.columns, files
+	t.Columns = files.columns
 	return nil
 }
 

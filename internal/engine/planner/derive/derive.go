@@ -228,7 +228,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	}
 	volatile := volatileCalls(queries)
 	ordered := anywhere(queries, func(n node) bool { return len(list(n, "orders")) > 0 })
-	condition, err := d.fileCondition(ctx, queries)
+	condition, err := d.fileCondition(ctx, queries, isData, d.isPerFile)
 	if err != nil {
 		return nil, err
 	}

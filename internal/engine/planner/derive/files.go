@@ -6,21 +6,46 @@ import (
 	"strings"
 )
 
-// fileCondition returns the query's condition on the PerFile columns; "" if there is none. Records
-// for which it isn't true don't affect the answer.
-func (d *deriver) fileCondition(ctx context.Context, queries []any) (string, error) {
-	tables := find(queries, isData)
-	if len(tables) != 1 || len(d.in.PerFile) == 0 || selectOf(tables[0]) == nil {
+// TableCondition is FileCondition for one of the job's other tables, and its columns that have one value in
+// each file. The query has passed Derive.
+func TableCondition(ctx context.Context, q Querier, query string, in Table, table *Relation, perFile []string) (string, error) {
+	d := &deriver{q: q, in: in, relations: map[string]*Relation{fold(table.Name): table}}
+	queries, _, err := d.read(ctx, query)
+	if err == nil {
+		err = d.reach(ctx, queries)
+	}
+	if err == nil {
+		err = d.callClocks(ctx, queries[len(queries)-1].(node))
+	}
+	if err != nil {
+		return "", err
+	}
+	return d.fileCondition(ctx, queries, isTableCalled(table.Name), func(name string) bool { return hasName(perFile, name) })
+}
+
+// isTableCalled matches the reads of a table. An empty name means the input.
+func isTableCalled(name string) func(node) bool {
+	if name == "" {
+		return isData
+	}
+	return func(n node) bool { return isTable(n) && sameName(tableName(n), name) }
+}
+
+// fileCondition returns the query's condition on a table's columns that have one value in each file; "" if
+// there is none. Records for which it isn't true don't affect the answer.
+func (d *deriver) fileCondition(ctx context.Context, queries []any, isRead func(node) bool, isPerFile func(string) bool) (string, error) {
+	tables := find(queries, isRead)
+	if len(tables) != 1 || selectOf(tables[0]) == nil {
 		return "", nil
 	}
 	root, table := queries[len(queries)-1].(node), tables[0].node
 	found := slices.DeleteFunc(conjuncts(child(selectOf(tables[0]).node, "where_clause")), func(e node) bool {
-		return !namesColumns(e, table, func(name string, _ bool) bool { return d.isPerFile(name) })
+		return !namesColumns(e, table, func(name string, _ bool) bool { return isPerFile(name) })
 	})
 	if len(found) == 0 {
 		return "", nil
 	}
-	applicable := d.conditions(ctx, root, inputNumber(root))
+	applicable := d.conditions(ctx, root, slices.IndexFunc(tablesBelow(root), isRead))
 	found = slices.DeleteFunc(found, func(e node) bool {
 		meant := d.conditionsOver(ctx, table, []node{e})
 		return len(meant) == 0 || slices.ContainsFunc(meant, func(c string) bool { return !slices.Contains(applicable, c) })
@@ -33,10 +58,11 @@ func (d *deriver) fileCondition(ctx context.Context, queries []any) (string, err
 }
 
 // LikelyFileCondition guesses a query's FileCondition before the input's columns are known, from the names of
-// the PerFile columns alone. It returns "" for a query that is wrong or not allowed.
-func LikelyFileCondition(ctx context.Context, q Querier, query string, perFile []string) string {
+// the PerFile columns alone. With a table's name, it guesses the TableCondition.
+// It returns "" for a query that is wrong or not allowed.
+func LikelyFileCondition(ctx context.Context, q Querier, query, table string, perFile []string) string {
 	root, err := parseOne(ctx, q, query)
-	tables := find(root, isData)
+	tables := find(root, isTableCalled(table))
 	if err != nil || len(tables) != 1 || selectOf(tables[0]) == nil {
 		return ""
 	}

@@ -151,7 +151,7 @@ func (t *task) remember(e attemptError, now plan.Time) {
 		if plan.Replaces(t.lastErr.class, row.spends) {
 			t.lastErr = e
 		}
-	case t.indivisible: // the earlier error names the record
+	case t.indivisible && e.class != plan.ClassUnavailable: // the earlier error names the record
 		e.failure, e.attempt = t.lastErr.failure, t.lastErr.attempt
 		t.lastErr = e
 	default:
@@ -317,6 +317,8 @@ func (l *Ledger) firstCause(t *task) *state.Failure {
 	case x == nil || x.Value.Detail == nil:
 		return nil
 	case last == plan.ClassFatal || last == plan.ClassCrashed || t.indivisible: // the last error is final, or names the bad record
+		return nil
+	case last == plan.ClassUnavailable: // without the outage, the job might have gone on
 		return nil
 	case inReason(last) || inReason(x.Value.Class):
 		return nil

@@ -55,6 +55,9 @@ func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
 	if failed == 0 || !hasRecords(j.plan, stage) {
 		return false
 	}
+	if job.Fault.Class == plan.ClassUnavailable { // a record's last call met an outage, which the error must name
+		return job.Fault.Detail.GetMessage() == "by chance"
+	}
 	t := &j.stages[stage-1]
 	succeeded := func(x doneRange) bool {
 		from, to := b.records(j, stage, x.from, x.to)

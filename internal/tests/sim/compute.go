@@ -80,7 +80,7 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 	}
 	switch {
 	case a.Kind >= plan.KindHalve && k.w.fails(0.03):
-		return failure(plan.ClassRetryable, "by chance")
+		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassUnavailable}), "by chance")
 	case a.Kind == plan.KindHalve:
 		return k.halve(a)
 	case a.Kind == plan.KindSetAside:
@@ -90,7 +90,7 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 	case k.w.down && d.remote && a.Kind == plan.KindProcess && !a.calls().GetMayStop():
 		return failure(plan.ClassRetryable, "the service is down")
 	case k.broken || k.w.chance(d.flaky):
-		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
+		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal, plan.ClassUnavailable}), "by chance")
 	case a.Kind == plan.KindPlan:
 		p := d.planned(k.w, a.attemptID(), a.widened)
 		if d.listed {

@@ -99,6 +99,7 @@ func TestIncrementalRefusals(t *testing.T) {
 		"in --follow":              "--until now",
 		"in -o all.csv":            "name a folder",
 		"in -o in/":                "lies in the output folder",
+		". -o in/ --overwrite":     "holds files of the input",
 		"in -o ./":                 "--store lies in the output folder",
 		"in --store=":              "add --store",
 		"none -o out/ --overwrite": "would only delete",
@@ -140,6 +141,22 @@ func TestIncrementalQueryKeepsItsColumns(t *testing.T) {
 	w.done(w.run(args...), header)
 	w.done(w.run(args...), "", "nothing new in 3 files")
 	w.want(w.run(incrementally("FROM '*.csv' JOIN 'in/**/*.json' USING (id)")...), 2, "", "write FROM input")
+}
+
+func TestIncrementalCSVKeepsItsHeaderAndColumns(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{"in/1.csv": "x,7\ny,8\n"})
+	count := incrementally("SELECT count(*) AS n FROM input", "in")
+	w.done(w.run(count...), "n\n2\n")
+	w.write("in/2.csv", "z,\n")
+	w.fails(w.run(count...), "2.csv seems to begin with a header")
+	w.done(w.run(append(count, "--csv-header=false")...), "n\n1\n")
+
+	united := incrementally("FROM input", "named", "--union-by-name", "--store", "other")
+	w.write("named/1.csv", "a,b,c\nx,7,1\n")
+	w.done(w.run(united...), "a,b,c\nx,7,1\n")
+	w.write("named/2.csv", "c,a\n2,y\n")
+	w.done(w.run(united...), "a,b,c\ny,,2\n")
 }
 
 func TestIncrementalRunIsContinuedAndRunsAlone(t *testing.T) {

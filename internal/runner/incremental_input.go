@@ -45,6 +45,7 @@ func (n *incrementalRun) list(ctx context.Context) error {
 	}
 	storeFolder, _, _ := strings.Cut(n.local.Store, "?")
 	storeFolder = location.Clean(absolute(workDir, storeFolder))
+	listed := len(n.input.files)
 	if to := n.target.GetSink().GetFiles(); to != nil {
 		to.Folder = location.Clean(absolute(workDir, to.GetFolder()))
 		if _, inside := location.Inside(realPath(to.Folder), realPath(storeFolder)); inside {
@@ -55,6 +56,10 @@ func (n *incrementalRun) list(ctx context.Context) error {
 		}
 	}
 	n.define()
+	if isNew := n.journal.Definition.Sink != n.input.definition.Sink; isNew && n.overwrites && len(n.input.files) < listed {
+		return invalid("the output folder %s holds files of the input, which --overwrite would remove: name another folder, or delete them if they are earlier output",
+			n.target.GetSink().GetFiles().GetFolder())
+	}
 	return n.input.leaveOut(storeFolder, "--store")
 }
 
@@ -156,7 +161,7 @@ func (in *growingInput) firstChanged(files []history.File) string {
 
 // jobInput is what a later run needs to continue a job, or to retry its bad records.
 type jobInput struct {
-	// Files and Columns are encoded plans that have only these parts. See planner.Increment.
+	// Files and Columns are encoded plans, for Files and Earlier of planner.Increment.
 	Files, Columns []byte
 	Table          string
 	Folders        []string
@@ -192,7 +197,7 @@ func (in *jobInput) files() []history.File {
 func (in *jobInput) increment() *planner.Increment {
 	return &planner.Increment{
 		Table: in.Table, Files: decode[pb.Plan](in.Files).GetFragments(),
-		Folders: in.Folders, Columns: decode[pb.Plan](in.Columns).GetColumns(),
+		Folders: in.Folders, Earlier: decode[pb.Plan](in.Columns),
 	}
 }
 

@@ -65,6 +65,9 @@ func (n *incrementalRun) runJob(ctx context.Context, in *jobInput) error {
 		n.notef("the retry of the run %s failed: %s", j.Retries, job.GetFailure().GetMessage())
 		n.summary.WallTime, n.leftBad = nil, true
 		return j.endRetry(ctx)
+	case n.journal.IsOvertaken(ctx): // the other run has removed the staged output
+		n.summary.WallTime = nil
+		return journal.ErrOvertaken
 	case j.canContinue(job, err):
 		n.summary.Local.Resumable = true
 		return err
@@ -105,8 +108,8 @@ func (j *incrementalJob) execute(ctx context.Context, in *jobInput) error {
 	config := j.config
 	config.Store, config.Modules = store.Under(j.store, j.folder), modulesOf(j.spec)
 	config.Increment = &agent.Increment{Input: in.increment(), Name: j.Name, Sink: decode[pb.Sink](j.Sink), Replaceable: j.replaceable(in), Staged: j.saveOutput}
-	config.Increment.Input.Guessed = func(ctx context.Context, columns []*pb.Column) error {
-		return j.replace(ctx, j.folder+columnsSuffix, encode(&pb.Plan{Columns: columns}))
+	config.Increment.Input.Guessed = func(ctx context.Context, guesses *pb.Plan) error {
+		return j.replace(ctx, j.folder+columnsSuffix, encode(guesses))
 	}
 	cluster, err := embedded.Start(config)
 	if err != nil {
@@ -217,7 +220,9 @@ func (n *incrementalRun) giveUp(ctx context.Context) error {
 func (n *incrementalRun) finish(ctx context.Context) error {
 	j := n.journal
 	if j.Phase == history.Committed {
-		if err := placeOutput(ctx, j.Job, j.Output); err != nil {
+		if err := placeOutput(ctx, j.Job, j.Output); err != nil && j.IsOvertaken(ctx) {
+			return journal.ErrOvertaken
+		} else if err != nil {
 			return err
 		}
 		if err := j.Append(ctx, j.End()); err != nil {

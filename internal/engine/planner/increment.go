@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
@@ -22,11 +23,11 @@ type Increment struct {
 	Files []*pb.Fragment
 	// Folders count for the common folder in the names of output files, beside those of Files.
 	Folders []string
-	// Columns are those that earlier jobs have guessed. A few new files often show less than all files would:
-	// a field may be absent, or all prices may be whole numbers.
-	Columns []*pb.Column
-	// Guessed gets the Columns for the next job. It may be nil.
-	Guessed func(context.Context, []*pb.Column) error
+	// Earlier has only the columns that earlier jobs have guessed, and their CSV options. A few new files often
+	// show less than all files would: a field may be absent, or all prices may be whole numbers.
+	Earlier *pb.Plan
+	// Guessed gets the value of Earlier for the next job. It may be nil.
+	Guessed func(context.Context, *pb.Plan) error
 }
 
 // fragments returns a copy of the files, for the planner to complete.
@@ -42,14 +43,37 @@ func (n *Increment) folders() []string {
 	return slices.Clip(n.Folders)
 }
 
+// checkEarlierHeader refuses a guess about the header that differs from that of earlier jobs. One of the two
+// guesses would lose a record, or add one.
+func (f *csvFiles) checkEarlierHeader() error {
+	if f.increment == nil || f.given.HasHeader {
+		return nil
+	}
+	if earlier := f.increment.Earlier.GetCsv(); earlier == nil || earlier.GetHeader() == f.table.Header {
+		return nil
+	}
+	first := "record"
+	if f.table.Header {
+		first = "header"
+	}
+	return processor.Fatal("%s seems to begin with a %s, unlike the files of earlier runs: add --csv-header=%t if it is like them, or else --csv-header=%t",
+		f.nameOf(f.starts[f.table.Leader].fragment), first, !f.table.Header, f.table.Header)
+}
+
+// unitesWithEarlier reports whether CSV files get the columns of earlier jobs, by their names.
+func (p *planner) unitesWithEarlier() bool {
+	byName := p.spec.GetSource().GetUnionByName() && p.plan.GetCsv().GetHeader()
+	return byName && p.increment != nil && p.increment.Earlier.GetCsv().GetHeader()
+}
+
 // inheritColumns widens the guessed columns of text by those of earlier jobs. JSON also gets their fields,
-// in their order, and so does CSV without any line.
+// in their order, and so does CSV that has no line or is united by name.
 func (p *planner) inheritColumns() {
 	if p.increment == nil {
 		return
 	}
 	var inherited []*pb.Column
-	for _, earlier := range p.increment.Columns {
+	for _, earlier := range p.increment.Earlier.GetColumns() {
 		switch c := format.Find(p.plan.GetColumns(), earlier.GetName()); {
 		case !earlier.GetGuessed(): // it is a folder's
 		case c == nil:
@@ -61,11 +85,11 @@ func (p *planner) inheritColumns() {
 	}
 	switch f := p.plan.GetFormat(); {
 	case len(inherited) == 0:
-	case f == pb.Format_FORMAT_JSON:
-		added := slices.DeleteFunc(p.plan.Columns, func(c *pb.Column) bool { return slices.Contains(inherited, c) })
-		p.plan.Columns = append(inherited, added...)
 	case f == pb.Format_FORMAT_CSV && len(p.detected) == 0:
 		p.plan.Columns = inherited
+	case f == pb.Format_FORMAT_JSON, p.unitesWithEarlier():
+		added := slices.DeleteFunc(p.plan.Columns, func(c *pb.Column) bool { return slices.Contains(inherited, c) })
+		p.plan.Columns = append(inherited, added...)
 	}
 }
 
@@ -94,7 +118,7 @@ func (p *planner) inheritFolderType(name, guess string) string {
 	if p.increment == nil {
 		return guess
 	}
-	return unitedType(cmp.Or(format.Find(p.increment.Columns, name).GetType(), guess), guess)
+	return unitedType(cmp.Or(format.Find(p.increment.Earlier.GetColumns(), name).GetType(), guess), guess)
 }
 
 // unitedType returns a type for the values of two guessed types; the later one if there is none. Structs get
@@ -124,7 +148,7 @@ func (p *planner) reportColumns(ctx context.Context) error {
 		if !own.GetGuessed() && !slices.Contains(p.folders, own) {
 			continue
 		}
-		c, earlier := proto.CloneOf(own), format.Find(p.increment.Columns, own.GetName())
+		c, earlier := proto.CloneOf(own), format.Find(p.increment.Earlier.GetColumns(), own.GetName())
 		c.Empty, c.Versions = earlier.GetEmpty(), ""
 		if detected := p.detected[own]; detected != nil {
 			c.Empty = detected.Empty
@@ -137,5 +161,9 @@ func (p *planner) reportColumns(ctx context.Context) error {
 	if p.increment.Guessed == nil {
 		return nil
 	}
-	return p.increment.Guessed(ctx, guessed)
+	csv := p.plan.GetCsv()
+	if len(p.detected) == 0 { // no file has a line
+		csv = p.increment.Earlier.GetCsv()
+	}
+	return p.increment.Guessed(ctx, &pb.Plan{Columns: guessed, Csv: csv})
 }

@@ -92,6 +92,7 @@ func (p *planner) readCSV(ctx context.Context) error {
 	if p.adopt(files.table.Columns()); len(p.plan.Columns) == 0 {
 		p.emptyTable()
 	}
+	p.textFault = cmp.Or(p.textFault, files.checkEarlierHeader())
 	files.noteSkipped()
 	files.noteDialect()
 	return nil
@@ -238,7 +239,7 @@ func (f *csvFiles) unite(ctx context.Context) error {
 			byLine[line] = fragment.Header
 		}
 	}
-	if len(headers) > 1 {
+	if len(headers) > 1 || f.unitesWithEarlier() {
 		f.plan.Headers = headers
 		return nil
 	}

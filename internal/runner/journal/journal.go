@@ -82,6 +82,12 @@ func (j *Journal) newest(ctx context.Context) (int64, error) {
 	return newest, nil
 }
 
+// IsOvertaken reports whether another run is known to have added an entry.
+func (j *Journal) IsOvertaken(ctx context.Context) bool {
+	newest, err := j.newest(ctx)
+	return err == nil && newest > j.last
+}
+
 // Append stores an entry and applies it. After an error the entry may be stored or not, and the run must end.
 func (j *Journal) Append(ctx context.Context, e history.Entry) error {
 	stored, name := e, entryName(j.last+1)

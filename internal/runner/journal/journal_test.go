@@ -60,6 +60,9 @@ func TestARunThatMissedAnEntryStoresNone(t *testing.T) {
 		s := store.NewMemory()
 		stale, files := read(t, s), []history.File{{Path: "/stale"}}
 		fill(t, read(t, s), missed, 1)
+		if !stale.IsOvertaken(t.Context()) || read(t, s).IsOvertaken(t.Context()) {
+			t.Errorf("after %d entries, the wrong run is overtaken", missed)
+		}
 		if err := stale.Append(t.Context(), history.Entry{Files: files, Full: true}); !errors.Is(err, ErrOvertaken) {
 			t.Errorf("after %d entries: %v", missed, err)
 		}

@@ -15,8 +15,8 @@ var otherSpellings = map[string]string{
 	"azure": Azure, "azblob": Azure, "abfs": Azure, "abfss": Azure, "wasb": Azure, "wasbs": Azure,
 }
 
-// secretParameters are the query parameters with which URLs are usually signed, in lower case.
-var secretParameters = []string{
+// SecretParameters are the query parameters with which URLs are usually signed, in lower case.
+var SecretParameters = []string{
 	"x-amz-signature", "x-amz-security-token", "x-goog-signature", "signature", "sig",
 	"token", "access_token", "api_key", "apikey", "password",
 }
@@ -35,7 +35,7 @@ func Check(path string) error {
 		return err
 	}
 	switch {
-	case hasUser(l) || hasParameter(path, secretParameters):
+	case hasUser(l) || hasParameter(path, SecretParameters):
 		if l.IsWeb() {
 			return errors.New("a job can't hold credentials: pipe the file in, as in curl URL | millrace run … -")
 		}
@@ -61,6 +61,8 @@ func checkScheme(scheme string) error {
 		return fmt.Errorf("write %s:// in lower case", lower)
 	case otherSpellings[lower] != "":
 		return fmt.Errorf("write %s://BUCKET/PATH in place of %s://", otherSpellings[lower], scheme)
+	case strings.Contains(lower, "postgres"):
+		return errors.New("PostgreSQL can only be the output, written as postgres://user@host/database?table=name")
 	case lower == "file":
 		return errors.New("give the path without file://")
 	}
@@ -98,6 +100,9 @@ func hasParameter(path string, names []string) bool {
 func Redacted(path string) string {
 	if !IsURL(path) {
 		return path
+	}
+	if scheme := Of(path).Scheme; strings.Contains(scheme, ":") { // each JDBC driver has its own place for a password
+		return scheme + "://…"
 	}
 	if before, query, _ := strings.Cut(path, "?"); strings.Contains(query, "=") {
 		path = before

@@ -48,6 +48,7 @@ func schemeLength(path string) int {
 		case 'a' <= c|0x20 && c|0x20 <= 'z', i > 0 && strings.IndexByte("0123456789+-.", c) >= 0:
 		case strings.HasPrefix(path[i:], "://"):
 			return i
+		case c == ':' && i > 0: // as in jdbc:postgresql://
 		default:
 			return 0
 		}

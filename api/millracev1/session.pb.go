@@ -1792,7 +1792,7 @@ type Counters struct {
 	Custom map[string]int64 `protobuf:"bytes,6,rep,name=custom,proto3" json:"custom,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Records that a program or function got more than once. All records of a lost batch count.
 	RecordsRepeated int64 `protobuf:"varint,7,opt,name=records_repeated,json=recordsRepeated,proto3" json:"records_repeated,omitempty"`
-	// Files that a stream has written.
+	// Output files that were written.
 	FilesOut      int64 `protobuf:"varint,8,opt,name=files_out,json=filesOut,proto3" json:"files_out,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -5,18 +5,18 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // An object that a query's condition on folders leaves out should cost no request. But only the files'
 // columns prove what the condition means. So the planner first holds back the objects that the condition
 // seems to leave out, and finds the columns in the others. If leaveOut then doesn't agree, planning starts
-// again with all objects. The same holds for the other tables of a job that is one query.
+// again with all objects. The same holds for each other table that only one query reads.
 
 // errHeldBack ends a planning that has held back objects which the job needs.
 var errHeldBack = errors.New("the plan lacks some objects")
@@ -58,15 +58,41 @@ func (p *planner) allFiles() []*pb.Fragment {
 
 // mayHoldBack reports whether a table has objects, and only one run of one query reads them.
 func (p *planner) mayHoldBack(t *pb.Table) bool {
-	isOneQuery := len(api.Stages(p.spec)) == 1 && p.spec.GetFollow() == nil
-	return isOneQuery && !p.opensTables && slices.ContainsFunc(t.GetFiles().GetFragments(), source.IsObject)
+	return !p.opensTables && slices.ContainsFunc(t.GetFiles().GetFragments(), source.IsObject) && p.onlyReaderOf(t) != ""
+}
+
+// onlyReaderOf returns the query that reads a table, if it runs once and nothing else may read the table;
+// otherwise "".
+func (p *planner) onlyReaderOf(t *pb.Table) (query string) {
+	if p.spec.GetFollow() != nil || sqlname.Equal(t.GetName(), p.plan.GetTable().GetName()) { // see offerSourceAsTable
+		return ""
+	}
+	for _, s := range p.spec.GetStages() {
+		getsSideTable := s.GetSql() == "" && slices.Contains(p.named, t)
+		if getsSideTable || s.GetRepeat() != nil || sqlname.Equal(s.GetReads(), t.GetName()) {
+			return ""
+		}
+		if slices.Contains(p.tablesIn(s.GetSql()), t) {
+			if query != "" {
+				return ""
+			}
+			query = s.GetSql()
+		}
+	}
+	return query
 }
 
 // leaveOutOfTables proves that a query needs none of the objects that its tables hold back.
 func (b *builder) leaveOutOfTables(ctx context.Context, query string) error {
 	for _, files := range b.holdingTables() {
+		if files.tableQuery != b.last.stage.GetSql() {
+			continue
+		}
 		table := &derive.Relation{Name: files.tableName, Columns: files.columns}
-		condition, err := derive.TableCondition(ctx, b.queries, query, b.sourceTable(b.flow.columns), table, format.NamesOf(files.folders))
+		if b.input.table.GetName() == table.Name { // the query now reads it as its input
+			table.Name = ""
+		}
+		condition, err := derive.TableCondition(ctx, b.queries, query, b.flowTable(), table, format.NamesOf(files.folders))
 		if err != nil || condition == "" {
 			return errHeldBack
 		}

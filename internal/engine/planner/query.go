@@ -252,12 +252,17 @@ func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*d
 	if err := b.openSQL(ctx); err != nil {
 		return nil, err
 	}
-	table := b.inputTable(b.flow.columns)
-	if b.flow.source {
-		table = b.sourceTable(b.flow.columns)
-	}
+	table := b.flowTable()
 	table.Endless, table.NoPartials = b.spec.GetFollow() != nil, noPartials
 	return b.deps.Derived.Derive(ctx, b.queries, query, table)
+}
+
+// flowTable describes the flow as a query's input.
+func (b *builder) flowTable() derive.Table {
+	if b.flow.source {
+		return b.sourceTable(b.flow.columns)
+	}
+	return b.inputTable(b.flow.columns)
 }
 
 // inputTable describes a query's input to package derive.

@@ -168,7 +168,7 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 		}},
 	}
 	if p.described[t] = files; p.mayHoldBack(t) {
-		files.tableQuery, files.now = p.spec.GetStages()[0].GetSql(), p.clock()
+		files.tableQuery, files.now = p.onlyReaderOf(t), p.clock()
 	}
 	defer files.source.Uploads.Close()
 	defer files.pins.close()

@@ -7,9 +7,12 @@ import (
 )
 
 // TableCondition is FileCondition for one of the job's other tables, and its columns that have one value in
-// each file. The query has passed Derive.
+// each file. The query has passed Derive. A table without a name is the input.
 func TableCondition(ctx context.Context, q Querier, query string, in Table, table *Relation, perFile []string) (string, error) {
-	d := &deriver{q: q, in: in, relations: map[string]*Relation{fold(table.Name): table}}
+	d := &deriver{q: q, in: in, relations: map[string]*Relation{}}
+	if table.Name != "" {
+		d.relations[fold(table.Name)] = table
+	}
 	queries, _, err := d.read(ctx, query)
 	if err == nil {
 		err = d.reach(ctx, queries)

@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -253,9 +254,10 @@ func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptio
 	return runner.Run(ctx, job.Spec, o.Local, r.runnerOptions())
 }
 
-// limitProcessMemory configures DuckDB and Go's garbage collector for a process that runs one job.
+// limitProcessMemory configures DuckDB, read-ahead and Go's garbage collector for a process that runs one job.
 func limitProcessMemory(spec *pb.JobSpec, memoryBytes int64) {
 	duckdb.SetCeiling(memoryBytes)
+	source.LimitMemory(memoryBytes)
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(goMemory(spec, memoryBytes))
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/store/open"
@@ -147,9 +148,10 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 // collections.
 const workerGC = 400
 
-// limitWorkerMemory configures DuckDB and Go's garbage collector for a worker with this --max-memory.
+// limitWorkerMemory configures DuckDB, read-ahead and Go's garbage collector for a worker with this --max-memory.
 func limitWorkerMemory(memoryBytes int64) {
 	duckdb.SetCeiling(memoryBytes)
+	source.LimitMemory(memoryBytes)
 	if os.Getenv("GOMEMLIMIT") != "" {
 		return
 	}

@@ -4,11 +4,13 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"math"
 	"os"
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"golang.org/x/sync/errgroup"
@@ -24,6 +26,7 @@ type Batch struct {
 	folder *Folder
 	lock   sync.Mutex
 	uses   []use
+	halves bool // a half of the batch may need fewer excerpts
 }
 
 type use struct {
@@ -37,6 +40,8 @@ type Request struct {
 	Selection *pb.Selection
 	// Again means that later batches read the same parts.
 	Again bool
+	// Divisible means that the parts are the input of a batch that may be halved.
+	Divisible bool
 }
 
 // Batch returns a new batch, which the caller closes.
@@ -50,6 +55,15 @@ func (b *Batch) Close() {
 	b.uses = nil
 }
 
+// Keep makes the batch's excerpts outlast it, for the batches into which it will be split.
+func (b *Batch) Keep() {
+	b.folder.disk.lock.Lock()
+	defer b.folder.disk.lock.Unlock()
+	for _, u := range b.uses {
+		u.kept = true
+	}
+}
+
 // WithURLs makes a message name the objects in place of their excerpts.
 func (b *Batch) WithURLs(message string) string {
 	for _, u := range b.uses {
@@ -58,9 +72,54 @@ func (b *Batch) WithURLs(message string) string {
 	return message
 }
 
+// fewBlocks is the size of a batch that halving may not help: even two rows can lie in two blocks.
+const fewBlocks = 2
+
+// roomWait is how long a batch waits for other batches to release excerpts.
+const roomWait = time.Minute
+
 // Fetch replaces the remote parts of Parquet files with parts of complete excerpts, in the same order. These
 // are read by their Path. They may lack rows that fail the selection's condition.
+//
+// Without room, a large divisible batch fails like a query that spills too much, and so is halved. Any other
+// batch waits for room, unless it holds some for which others may wait.
 func (b *Batch) Fetch(ctx context.Context, parts []processor.Part, r Request) ([]processor.Part, error) {
+	disk, holdsRoom := b.folder.disk, len(b.uses) > 0
+	waiting, cancel := context.WithTimeout(ctx, roomWait)
+	defer cancel()
+	for {
+		local, err := b.fetch(ctx, parts, r)
+		blocks := slices.Concat(local...)
+		b.halves = b.halves || r.Divisible && max(len(parts), len(blocks)) > fewBlocks
+		crowded, ok := errors.AsType[crowdedError](err)
+		switch {
+		case !ok:
+			return slices.Concat(blocks...), err
+		case b.halves:
+			return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%v", err)
+		case holdsRoom:
+			return nil, err
+		}
+		needed := crowded.size + b.bytes()
+		b.Close()
+		if !disk.awaitRoom(waiting, needed) {
+			return nil, cmp.Or(context.Cause(ctx), err)
+		}
+	}
+}
+
+// bytes returns the size of the batch's excerpts.
+func (b *Batch) bytes() (n int64) {
+	b.folder.disk.lock.Lock()
+	defer b.folder.disk.lock.Unlock()
+	for _, u := range b.uses {
+		n += u.bytes
+	}
+	return n
+}
+
+// fetch returns the local parts, by part and block.
+func (b *Batch) fetch(ctx context.Context, parts []processor.Part, r Request) ([][][]processor.Part, error) {
 	if _, err := b.folder.Path(); err != nil {
 		return nil, err
 	}
@@ -80,7 +139,7 @@ func (b *Batch) Fetch(ctx context.Context, parts []processor.Part, r Request) ([
 	var files, blocks errgroup.Group
 	files.SetLimit(bucket.Requests)
 	blocks.SetLimit(bucket.Requests)
-	local := make([][][]processor.Part, len(parts)) // by part and block
+	local := make([][][]processor.Part, len(parts))
 	for i, part := range parts {
 		if part.Object == nil {
 			local[i] = [][]processor.Part{{part}}
@@ -99,8 +158,7 @@ func (b *Batch) Fetch(ctx context.Context, parts []processor.Part, r Request) ([
 			return nil
 		})
 	}
-	err := cmp.Or(files.Wait(), blocks.Wait(), context.Cause(ctx))
-	return slices.Concat(slices.Concat(local...)...), err
+	return local, cmp.Or(files.Wait(), blocks.Wait(), context.Cause(ctx))
 }
 
 // remotePart is some rows of an object.

@@ -1,6 +1,7 @@
 package excerpt
 
 import (
+	"context"
 	"errors"
 	"io/fs"
 	"os"
@@ -26,7 +27,8 @@ type Disk struct {
 	lock     sync.Mutex // also for all folders
 	excerpts map[key]*excerpt
 	bytes    int64
-	made     int // the number of files so far
+	made     int           // the number of files so far
+	released chan struct{} // closed when a use ends; nil unless a batch has waited for that
 }
 
 // Folder holds the excerpts of one step. Only that step's instances of DuckDB may read it.
@@ -52,6 +54,7 @@ type excerpt struct {
 	users int
 	bytes int64
 	stays bool // until its folder closes or its room is needed
+	kept  bool // as stays, but only until its next use
 
 	turn     chan struct{} // full while a user checks or writes the rest
 	complete bool
@@ -104,7 +107,7 @@ func (d *Disk) use(k key, stays bool) *excerpt {
 		e = &excerpt{key: k, path: filepath.Join(k.folder.path, strconv.Itoa(d.made)+".parquet"), turn: make(chan struct{}, 1)}
 		d.excerpts[k] = e
 	}
-	e.users, e.stays = e.users+1, e.stays || stays
+	e.users, e.stays, e.kept = e.users+1, e.stays || stays, false
 	return e
 }
 
@@ -112,7 +115,10 @@ func (d *Disk) use(k key, stays bool) *excerpt {
 func (d *Disk) release(e *excerpt, unfinished bool) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
-	e.users--
+	if e.users--; d.released != nil {
+		close(d.released)
+		d.released = nil
+	}
 	if f := e.folder; unfinished {
 		f.unfinished = append(slices.DeleteFunc(f.unfinished, func(other *excerpt) bool { return other == e }), e)
 		if len(f.unfinished) <= maxUnfinished {
@@ -120,7 +126,7 @@ func (d *Disk) release(e *excerpt, unfinished bool) {
 		}
 		e, f.unfinished = f.unfinished[0], f.unfinished[1:]
 	}
-	if e.users == 0 && !e.stays && !slices.Contains(e.folder.unfinished, e) {
+	if wanted := e.stays || e.kept || slices.Contains(e.folder.unfinished, e); e.users == 0 && !wanted {
 		d.remove(e)
 	}
 }
@@ -147,9 +153,52 @@ func (d *Disk) reserve(e *excerpt, size int64) error {
 		}
 	}
 	if !fits() {
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "no room to fetch %d bytes of %s: %d of %d bytes are in use; "+
-			"select fewer columns, make batches smaller, or raise the workers' --temp-bytes", size, e.object.url, d.bytes, d.MaxBytes)
+		failure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "no room to fetch %d bytes of %s: %d of %d bytes are in use; "+
+			"select fewer columns, or raise the workers' --temp-bytes", size, e.object.url, d.bytes, d.MaxBytes)
+		if size > d.MaxBytes {
+			return failure
+		}
+		return crowdedError{failure, size}
 	}
 	d.bytes, e.bytes = d.bytes+size-e.bytes, size
 	return nil
 }
+
+// awaitRoom waits until the excerpts in use leave room for a size, and reports whether they do.
+func (d *Disk) awaitRoom(ctx context.Context, size int64) bool {
+	for size <= d.MaxBytes && ctx.Err() == nil {
+		room, released := d.room()
+		if size <= room {
+			return true
+		}
+		select {
+		case <-released:
+		case <-ctx.Done():
+		}
+	}
+	return false
+}
+
+// room returns the bytes that no batch uses, and a channel that closes when they may have grown.
+func (d *Disk) room() (bytes int64, released <-chan struct{}) {
+	d.lock.Lock()
+	defer d.lock.Unlock()
+	bytes = d.MaxBytes
+	for _, e := range d.excerpts {
+		if e.users > 0 {
+			bytes -= e.bytes
+		}
+	}
+	if d.released == nil {
+		d.released = make(chan struct{})
+	}
+	return bytes, d.released
+}
+
+// crowdedError says that an excerpt would fit without the others.
+type crowdedError struct {
+	error
+	size int64
+}
+
+func (e crowdedError) Unwrap() error { return e.error }

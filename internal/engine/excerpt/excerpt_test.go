@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -110,6 +111,29 @@ func TestRequestsAndFiles(t *testing.T) {
 	if left, _ := os.ReadDir(disk.Parent); len(left) > 0 || disk.bytes != 0 {
 		t.Errorf("%v and %d bytes are left", left, disk.bytes)
 	}
+}
+
+func TestBatchesWithoutRoom(t *testing.T) {
+	content := numbers(t, 1, 1000)
+	synctest.Test(t, func(t *testing.T) {
+		folder := (&Disk{Parent: t.TempDir(), MaxBytes: int64(len(content)) * 3 / 2}).Folder()
+		a, b, huge := serve(content).rows(0, 0), serve(content).rows(0, 0), serve(numbers(t, 1, 2000)).rows(0, 0)
+		fetch := func(parts []processor.Part, want pb.OutcomeClass) *Batch {
+			batch := folder.Batch()
+			_, err := batch.Fetch(t.Context(), parts, Request{Divisible: true})
+			if f, ok := errors.AsType[*processor.Failure](err); ok && f.Class != want || !ok && want != 0 {
+				t.Errorf("got %v, want the class %v", err, want)
+			}
+			return batch
+		}
+		fetch(slices.Concat(a, b), pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM).Close()
+		fetch(slices.Concat(a, b, a), pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY).Close()
+		fetch(slices.Concat(a, a, huge), pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM).Close()
+		other := fetch(a, 0)
+		fetch(b, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM).Close()
+		go func() { synctest.Wait(); other.Close() }()
+		fetch(b, 0).Close()
+	})
 }
 
 // A batch that follows a failed one doesn't get its incomplete file.

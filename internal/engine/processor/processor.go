@@ -122,6 +122,8 @@ type Part struct {
 	Records func(ctx context.Context) Records
 	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file, or of a file that is one record.
 	FromRow, ToRow int64
+	// Slice returns the part with other rows of the same Parquet file.
+	Slice func(fromRow, toRow int64) Part
 	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns; none if it can't be read.
 	Floats func() []string
 	// Recorded returns the Arrow fields that a Parquet file's writer has recorded. It may be nil.

@@ -27,6 +27,7 @@ type upcoming struct {
 	fragment *pb.Fragment
 	expected byteRange
 	first    *block // nil before its request, and after its turn
+	release  func() // see countHeld; nil before the request
 }
 
 // over returns a reader that expects the splits to be read in order.
@@ -84,7 +85,11 @@ func (a *fetchAhead) reach(ctx context.Context, f *pb.Fragment) (byteRange, *blo
 		}
 		if r, err := remoteOf(next.fragment, a.options); err == nil { // opening the object reports the error
 			next.first = r.fetch(ctx, next.expected.firstBlock())
+			next.release = countHeld(ctx, next.first)
 		}
+	}
+	if release := a.objects[at].release; release != nil { // the opened file counts the block
+		release()
 	}
 	return a.objects[at].expected, a.objects[at].first
 }

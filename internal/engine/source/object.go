@@ -1,6 +1,7 @@
 package source
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"io/fs"
@@ -32,10 +33,30 @@ const (
 // a time. A job may have far more slots than cores.
 var crowdedBytes = int64(max(runtime.GOMAXPROCS(0), 4)) * 64 << 20
 
-// heldBytes is the size of the blocks of all open objects.
+// memoryShare lowers crowdedBytes, unless it is 0.
+var memoryShare atomic.Int64
+
+// LimitMemory gives the fetched blocks of the process at most a third of the memory of its batches.
+func LimitMemory(bytes int64) { memoryShare.Store(bytes / 3) }
+
+// heldBytes is the size of the blocks of all open and upcoming objects.
 var heldBytes atomic.Int64
 
-func isCrowded() bool { return heldBytes.Load() > crowdedBytes }
+func isCrowded() bool {
+	return heldBytes.Load() > min(crowdedBytes, cmp.Or(memoryShare.Load(), crowdedBytes))
+}
+
+// countHeld adds a block to heldBytes, until release is called or the context ends.
+func countHeld(ctx context.Context, b *block) (release func()) {
+	size := b.size()
+	heldBytes.Add(size)
+	stop := context.AfterFunc(ctx, func() { heldBytes.Add(-size) })
+	return func() {
+		if stop() {
+			heldBytes.Add(-size)
+		}
+	}
+}
 
 // IsObject reports whether a fragment is in a bucket or on a web server.
 func IsObject(f *pb.Fragment) bool { return location.IsURL(f.GetPath()) }
@@ -74,7 +95,7 @@ type remote struct {
 func remoteOf(f *pb.Fragment, o Options) (remote, error) {
 	b, key, err := o.Roots.Bucket(f.GetPath())
 	r := remote{bucket: b, object: bucket.Object{Key: key, Size: f.GetSizeBytes(), Version: f.GetVersion()}}
-	if f.GetNumbered() {
+	if f.GetNumbered() || o.again {
 		r.spool, r.name = o.Spool, spooled{job: o.Job, path: f.GetPath(), version: f.GetVersion()}
 	}
 	return r, err

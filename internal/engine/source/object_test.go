@@ -59,6 +59,18 @@ func TestObjectReadsAnywhere(t *testing.T) {
 	}
 }
 
+func TestBlocksFitTheMemory(t *testing.T) {
+	const memory = 3 * mostBlock / 2
+	LimitMemory(memory)
+	defer LimitMemory(0)
+	file := oneObject{content: make([]byte, aheadBytes), failsAt: -1}.open(t.Context())
+	defer file.Close()
+	file.expected = byteRange{0, aheadBytes}
+	if _, err := file.ReadAt(make([]byte, 1), 0); err != nil || heldBytes.Load() > memory {
+		t.Errorf("%d bytes are held: %v", heldBytes.Load(), err)
+	}
+}
+
 func TestOutageIsNoBadRecord(t *testing.T) {
 	lines := bytes.Repeat([]byte("{\"n\": 123456789}\n"), 10_000)
 	var packed bytes.Buffer

@@ -84,6 +84,7 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	switch {
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
+		p.Slice = func(from, to int64) processor.Part { return r.Parts([]*pb.Split{{Source: f, From: from, To: to}})[0] }
 		if r.options.isRemote(f) {
 			p.Object = func() (processor.Object, error) { return r.options.object(f) }
 		} else {

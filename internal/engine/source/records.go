@@ -33,7 +33,9 @@ func (r *Reader) records(ctx context.Context, s *pb.Split, same *commonSchema) p
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := s.GetSource()
-		in, err := openChecked(ctx, f, r.options)
+		options := r.options
+		options.again = s.GetTo()-s.GetFrom() == 1 // a bad row is read to locate it, to name it and to set it aside
+		in, err := openChecked(ctx, f, options)
 		if err != nil {
 			yield(nil, err)
 			return
@@ -139,6 +141,9 @@ func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(int64, ar
 	if err != nil || len(groups) == 0 {
 		return err
 	}
+	if object, ok := in.(*objectFile); ok && len(groups) == 1 { // its requests then end with the row group
+		object.expected = groupBytes(pf.MetaData().RowGroup(groups[0]), s.GetSource().GetSizeBytes())
+	}
 	rows, err := fr.GetRecordReader(ctx, nil, groups)
 	if err != nil {
 		return err
@@ -166,6 +171,20 @@ func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(int64, ar
 		at += b.NumRows()
 	}
 	return nil
+}
+
+// groupBytes returns the range of a row group's chunks, in a file of a size.
+func groupBytes(g *metadata.RowGroupMetaData, size int64) byteRange {
+	all := byteRange{from: size}
+	for i := range g.NumColumns() {
+		c, err := g.ColumnChunk(i)
+		if err != nil { // the reader reports it
+			return byteRange{}
+		}
+		from := cmp.Or(c.DictionaryPageOffset(), c.DataPageOffset())
+		all = byteRange{min(all.from, from), max(all.to, min(from+c.TotalCompressedSize(), size))}
+	}
+	return all
 }
 
 func arrowRows(in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {

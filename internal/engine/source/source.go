@@ -58,6 +58,7 @@ type Options struct {
 
 	ahead  *fetchAhead // nil unless the objects of a batch are read in order
 	opened File        // if not nil, open returns it
+	again  bool        // later attempts read the same bytes
 }
 
 // Below returns the path of a source's entry. A relative entry starts from the source's folder, or

@@ -26,7 +26,10 @@ func (r *run) locate(ctx context.Context, err error) error {
 	quiet := *r.a
 	quiet.Read = func(int64, int64) {}
 	s := &search{run: &run{q: r.q, a: &quiet, in: r.in, out: discard{}, columns: r.columns, excerpts: r.excerpts}, request: r.request}
-	defer r.excerpts.Close()
+	defer r.excerpts.Keep()
+	if isRemote(r.in) && !r.needsOwnReader() {
+		s.narrow(ctx)
+	}
 	if s.with(ctx, kind{}, func(i *instance) error { return s.scan(ctx, i) }) != nil || s.found == nil {
 		return err
 	}
@@ -38,6 +41,26 @@ type search struct {
 	*run
 	request *format.Request // of the failed run; nil unless the input is text
 	found   *processor.Failure
+}
+
+// narrow reduces an input with remote Parquet files to its first row that fails. It reads the batch's excerpts,
+// whereas scan fetches all columns.
+func (s *search) narrow(ctx context.Context) {
+	parts := s.in.Parts
+	defer func() { s.in.Parts = parts }()
+	for ctx.Err() == nil {
+		first, second := parts[:len(parts)/2], parts[len(parts)/2:]
+		if p := parts[0]; len(parts) == 1 {
+			if p.ToRow-p.FromRow < 2 || format.Find(s.in.Columns, rowNumber) != nil {
+				return
+			}
+			middle := (p.FromRow + p.ToRow) / 2
+			first, second = []processor.Part{p.Slice(p.FromRow, middle)}, []processor.Part{p.Slice(middle, p.ToRow)}
+		}
+		if s.in.Parts, parts = first, second; s.parquet(ctx) != nil {
+			parts = first
+		}
+	}
 }
 
 // scan runs the query over one Arrow batch after the other, and bisects the first that fails.

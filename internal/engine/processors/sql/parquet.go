@@ -22,15 +22,13 @@ import (
 // parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
 // before and after that the files are unchanged.
 func (r *run) parquet(ctx context.Context) error {
-	isSplit := slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole })
-	hidesRowNumber := format.Find(r.in.Columns, rowNumber) != nil
-	if isSplit && hidesRowNumber || hasWideDecimals(r.in, r.columns) {
+	if r.needsOwnReader() {
 		if err := r.findShaped(ctx); err != nil {
 			return err
 		}
 		return r.records(ctx)
 	}
-	local, err := r.fetch(ctx, r.in, excerpt.Request{Selection: r.selection("batch")})
+	local, err := r.fetch(ctx, r.in, excerpt.Request{Selection: r.selection("batch"), Divisible: r.a.Divisible})
 	if err != nil {
 		return err
 	}
@@ -57,6 +55,13 @@ func (r *run) parquet(ctx context.Context) error {
 		r.a.Read(part.ToRow-part.FromRow, part.Bytes)
 	}
 	return err
+}
+
+// needsOwnReader reports whether DuckDB can't read the batch's rows from their Parquet files.
+func (r *run) needsOwnReader() bool {
+	isSplit := slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole })
+	hidesRowNumber := format.Find(r.in.Columns, rowNumber) != nil
+	return isSplit && hidesRowNumber || hasWideDecimals(r.in, r.columns)
 }
 
 // findShaped sets r.shaped if all Parquet files of the batch record the same shapes. It doesn't ask the

@@ -24,7 +24,6 @@ func isRemote(in processor.Input) bool {
 
 // withExcerpts runs the batch. If its excerpts lack a column, the step fetches all columns from then on.
 func (r *run) withExcerpts(ctx context.Context) error {
-	defer r.excerpts.Close()
 	selects := !r.q.fetchesAll.Load()
 	if !selects {
 		r.a.Count(AllColumnsCounter, 1)

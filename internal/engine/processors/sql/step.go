@@ -50,6 +50,7 @@ type query struct {
 // Run runs the query over one batch.
 func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	r := &run{q: q, a: a, in: in, out: out, columns: q.step.GetColumns(), excerpts: q.excerpts.Batch()}
+	defer r.excerpts.Close()
 	if in.Format == pb.Format_FORMAT_LINES {
 		in.Columns = format.LineColumns()
 	}

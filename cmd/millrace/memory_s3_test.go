@@ -23,13 +23,15 @@ type memoryS3 struct {
 	keys    []string       // sorted; nil after a change
 	asked   map[string]int // the requests for each key; "" for listings
 	sent    int            // bytes of objects
+	// lookups has the listings and HEAD requests. Each counts once, because a slow run repeats them for its fingerprint.
+	lookups map[string]bool
 	// before sees each request for an object. A status other than 0 becomes the answer.
 	before func(key string, r *http.Request) (status int)
 }
 
 // serveS3 starts a server, and makes it the S3 of the world's processes.
 func (w *world) serveS3() *memoryS3 {
-	s := &memoryS3{objects: map[string]string{}, asked: map[string]int{}}
+	s := &memoryS3{objects: map[string]string{}, asked: map[string]int{}, lookups: map[string]bool{}}
 	server := httptest.NewServer(s)
 	w.Cleanup(server.Close)
 	s.url = server.URL
@@ -60,6 +62,7 @@ func (s *memoryS3) counts(text string) (requests, bytes int) {
 		}
 	}
 	bytes, s.sent, s.asked = s.sent, 0, map[string]int{}
+	clear(s.lookups)
 	return requests, bytes
 }
 
@@ -68,7 +71,12 @@ var objectTime = time.Unix(1e9, 0).UTC()
 func (s *memoryS3) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	key, status := strings.TrimPrefix(strings.TrimPrefix(r.URL.Path, "/lake"), "/"), 0
 	s.lock.Lock()
-	s.asked[key]++
+	if isLookup := key == "" || r.Method == http.MethodHead; !isLookup {
+		s.asked[key]++
+	} else if !s.lookups[r.RequestURI] {
+		s.asked[key]++
+		s.lookups[r.RequestURI] = true
+	}
 	content, exists := s.objects[key]
 	before, from, last := s.before, 0, len(content)-1
 	if _, _ = fmt.Sscanf(r.Header.Get("Range"), "bytes=%d-%d", &from, &last); r.Method == http.MethodGet {

@@ -283,6 +283,40 @@ func TestObjectsThatAJoinLeavesOut(t *testing.T) {
 	w.done(w.answerOf("FROM input LEFT JOIN 's3://lake/t' t USING (k) WHERE t.day IS DISTINCT FROM 1", "s3://lake/a.csv"), "k,day\n2,2\n")
 }
 
+func TestObjectsThatALaterStageLeavesOut(t *testing.T) {
+	w, s3 := withS3(t)
+	w.write("a.csv", "k\n1\n2\n")
+	s3.put("t/day=1/a.csv", "k\n1\n")
+	s3.put("t/day=2/a.csv", "k\n2\n2\n2\n")
+	for _, c := range []struct {
+		first, second, sum string
+		needsAll           bool
+	}{
+		{"FROM input", "input JOIN t USING (k) WHERE day = 2", "6", false},
+		{"FROM input", "a JOIN t USING (k) WHERE t.day = 2", "6", false},
+		{"FROM input", "a LEFT JOIN t USING (k) WHERE day IS DISTINCT FROM 1", "6", true},
+		{"FROM input JOIN t USING (k) WHERE day = 2", "t ANTI JOIN input USING (k)", "1", true},
+	} {
+		w.write("job.yaml", fmt.Sprintf("source: {files: [a.csv]}\ntables: {t: 's3://lake/t'}\nstages: [{name: a, sql: %q}, {sql: %q}]\n",
+			c.first, "SELECT sum(k) AS n FROM "+c.second))
+		w.done(w.run("run", "-q", "--output-format", "csv", "job.yaml"), "n\n"+c.sum+"\n")
+		if requests, _ := s3.counts("day=1"); requests > 0 != c.needsAll {
+			t.Errorf("%s: %d requests for the first day", c.second, requests)
+		}
+	}
+}
+
+func TestBadRowOfAParquetObject(t *testing.T) {
+	w, s3 := withS3(t)
+	w.done(w.run("run", "-q", "--sql", "SELECT if(range = 30000, 'bad', '1') AS n, md5(range::VARCHAR) AS rest FROM range(50000)", "-o", "n.parquet"), "")
+	content := w.read("n.parquet")
+	s3.put("n.parquet", content)
+	got := w.answerOf("SELECT sum(n::INTEGER) AS n FROM input WHERE rest <> ''", "--max-bad", "1", "--slots", "1", "s3://lake/n.parquet")
+	if _, bytes := s3.counts(""); got.stdout != "n\n49999\n" || bytes > len(content)*5/2 {
+		t.Errorf("%d bytes of %d were fetched: %+v", bytes, len(content), got)
+	}
+}
+
 func TestWorkerThatCannotReachTheBucket(t *testing.T) {
 	w, s3 := withS3(t)
 	s3.put("a.txt", "one\n")

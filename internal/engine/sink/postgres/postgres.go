@@ -34,6 +34,7 @@ const (
 	// connectTimeout applies unless the URL has its own.
 	connectTimeout = 10 * time.Second
 
+	nullInKey    = "a row has a NULL in its key: leave such rows out, use coalesce(), or make the index NULLS NOT DISTINCT"
 	needsColumns = "a table takes records with columns, and the last stage writes text: declare its columns (--columns)"
 )
 
@@ -100,7 +101,7 @@ func describe(what string, err error) error {
 	case of.Code == "28P01":
 		return processor.Fatal("%s: %s: set PGPASSWORD or use ~/.pgpass; a worker needs --allow-connect HOST:PORT=VARIABLE", what, of.Message)
 	case of.ConstraintName == keyNotNull:
-		return processor.Fatal("%s: a row has a NULL in its key: leave such rows out, use coalesce(), or make the index NULLS NOT DISTINCT", what)
+		return processor.Fatal("%s: %s", what, nullInKey)
 	case copiedColumn.MatchString(of.Where):
 		return processor.Fatal("%s: %s: %s", what, copiedColumn.FindStringSubmatch(of.Where)[1], of.Message)
 	case of.Detail != "":

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
+	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -58,22 +59,22 @@ func typeOf(t arrow.DataType) string {
 
 // rowEncoder returns a function that appends a row in COPY's text format, where no value can look like the end
 // marker `\.`. The CSV format can't escape that marker. The binary format needs the table's exact types.
-func rowEncoder(batch arrow.RecordBatch) func(text []byte, row int) []byte {
-	special := make([][][]byte, batch.NumCols())
-	for i, column := range batch.Columns() {
-		special[i] = converted(column)
+//
+// A list becomes an array if the table's column is one.
+func rowEncoder(batch arrow.RecordBatch, table []column) func(text []byte, row int) []byte {
+	encoders := make([]valueEncoder, batch.NumCols())
+	for i, c := range columnsOf(batch.Schema()) {
+		at := indexOf(table, c.Name)
+		encoders[i] = encoderOf(batch.Schema().Field(i), batch.Column(i), at >= 0 && strings.HasSuffix(table[at].Type, "[]"))
 	}
-	valueOf := format.ValueTexts(batch)
 	var value []byte
 	return func(text []byte, row int) []byte {
-		for column := range special {
+		for column, encode := range encoders {
 			if column > 0 {
 				text = append(text, '\t')
 			}
 			var null bool
-			if special[column] != nil && !batch.Column(column).IsNull(row) {
-				text = appendEscaped(text, special[column][row])
-			} else if value, null = valueOf(value[:0], row, column); null {
+			if value, null = encode(value[:0], row); null {
 				text = append(text, `\N`...)
 			} else {
 				text = appendEscaped(text, value)
@@ -81,6 +82,71 @@ func rowEncoder(batch arrow.RecordBatch) func(text []byte, row int) []byte {
 		}
 		return append(text, '\n')
 	}
+}
+
+// valueEncoder appends the text of one value of a column, unless that value is NULL.
+type valueEncoder func(to []byte, row int) (text []byte, null bool)
+
+func encoderOf(f arrow.Field, values arrow.Array, asArray bool) valueEncoder {
+	if asArray && isList(f) {
+		return arrayEncoder(values.(array.ListLike))
+	}
+	if texts := converted(values); texts != nil {
+		return func(to []byte, row int) ([]byte, bool) {
+			if values.IsNull(row) {
+				return to, true
+			}
+			return append(to, texts[row]...), false
+		}
+	}
+	batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{f}, nil), []arrow.Array{values}, int64(values.Len()))
+	defer batch.Release()
+	valueOf := format.ValueTexts(batch)
+	return func(to []byte, row int) ([]byte, bool) { return valueOf(to, row, 0) }
+}
+
+func isList(f arrow.Field) bool {
+	id := f.Type.ID()
+	return id == arrow.LIST || id == arrow.LARGE_LIST || id == arrow.FIXED_SIZE_LIST
+}
+
+// arrayEncoder writes lists as array literals, such as {"a",NULL}. Nested lists become dimensions.
+func arrayEncoder(lists array.ListLike) valueEncoder {
+	field := lists.DataType().(arrow.ListLikeType).ElemField()
+	encode, nested := encoderOf(field, lists.ListValues(), true), isList(field)
+	var element []byte
+	return func(to []byte, row int) (_ []byte, null bool) {
+		if lists.IsNull(row) {
+			return to, true
+		}
+		to = append(to, '{')
+		first, end := lists.ValueOffsets(row)
+		for i := first; i < end; i++ {
+			if i > first {
+				to = append(to, ',')
+			}
+			switch element, null = encode(element[:0], int(i)); {
+			case null:
+				to = append(to, "NULL"...)
+			case nested:
+				to = append(to, element...)
+			default:
+				to = appendQuoted(to, element)
+			}
+		}
+		return append(to, '}'), false
+	}
+}
+
+func appendQuoted(to, element []byte) []byte {
+	to = append(to, '"')
+	for _, b := range element {
+		if b == '"' || b == '\\' {
+			to = append(to, '\\')
+		}
+		to = append(to, b)
+	}
+	return append(to, '"')
 }
 
 // copyEscapes maps a special byte to the letter that follows its backslash.

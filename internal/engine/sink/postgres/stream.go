@@ -21,9 +21,11 @@ type Stream struct {
 	streaming.Rejects
 	job    string
 	owner  string // the job's only permitted writer
-	made   bool   // the table exists
 	proven bool   // the database has accepted a row or a commit of this job
 	base   []byte // of the mark in the database
+
+	existing    []column // of the table; nil before the first write
+	refusesNull bool     // see refusesNullKeys
 }
 
 // NewStream returns the sink of the stream whose first job has the given ID.

@@ -29,14 +29,25 @@ type copier struct {
 	refused     int
 }
 
+// prepare creates the table if it is missing, and reads its definition, unless that is done.
+func (s *Stream) prepare(ctx context.Context, columns []column) (err error) {
+	if s.existing != nil {
+		return nil
+	}
+	if err := s.create(ctx, columns); err != nil {
+		return err
+	}
+	if s.refusesNull, err = s.refusesNullKeys(ctx); err == nil {
+		s.existing, err = s.columns(ctx, s.table())
+	}
+	return err
+}
+
 // write adds rows to the table. With a key they pass through a temporary table.
 func (s *Stream) write(ctx context.Context, tx pgx.Tx, batches []arrow.RecordBatch) error {
 	columns := columnsOf(batches[0].Schema())
-	if !s.made {
-		if err := s.create(ctx, columns); err != nil {
-			return err
-		}
-		s.made = true
+	if err := s.prepare(ctx, columns); err != nil {
+		return err
 	}
 	c := &copier{Stream: s, tx: tx, batches: batches, offsets: []int{0}, into: s.table(), names: nameList(columns), afterSQL: "RELEASE part"}
 	if len(s.to.GetKey()) > 0 {
@@ -46,8 +57,13 @@ func (s *Stream) write(ctx context.Context, tx pgx.Tx, batches []arrow.RecordBat
 			return err
 		}
 	}
+	if s.refusesNull {
+		if err := s.exec(ctx, "ALTER TABLE millrace_rows %s", s.addKeyNotNull()); err != nil {
+			return err
+		}
+	}
 	for _, batch := range batches {
-		appendRow := rowEncoder(batch)
+		appendRow := rowEncoder(batch, s.existing)
 		for row := range int(batch.NumRows()) {
 			c.text = appendRow(c.text, row)
 			c.offsets = append(c.offsets, len(c.text))
@@ -75,6 +91,9 @@ func (c *copier) insert(ctx context.Context, from, to int) error {
 	}
 	if to-from <= 1 {
 		c.refused++
+		if refusal.ConstraintName == keyNotNull {
+			return c.Reject(c.rowAsJSON(from), nullInKey)
+		}
 		return c.Reject(c.rowAsJSON(from), "PostgreSQL refuses the row: "+refusal.Message)
 	}
 	middle := (from + to) / 2

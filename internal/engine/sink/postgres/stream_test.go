@@ -28,7 +28,7 @@ func TestPostgres(t *testing.T) {
 	}
 	defer server.Close()
 	for name, test := range map[string]func(*testing.T, *Stream){
-		"nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
+		"arrays": arrays, "nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
 		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits, "null_keys": nullKeys, "private_staging": privateStaging, "encoding": otherEncoding,
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -5,11 +5,13 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
 )
 
 // planned returns the table of a job that has been planned.
@@ -81,7 +83,7 @@ func refusedCommits(t *testing.T, db *Stream) {
 	wantError(t, table.Place(t.Context(), list), "is gone")
 }
 
-// With an ordinary unique index, each job would add the row again.
+// With an ordinary unique index, each job or epoch would add the row again.
 func nullKeys(t *testing.T, db *Stream) {
 	db.to.Key = []string{"v"}
 	query(t, db, "CREATE TABLE t (v text UNIQUE)")
@@ -92,6 +94,42 @@ func nullKeys(t *testing.T, db *Stream) {
 	check(t, w.WriteRecords(null))
 	_, err = w.Finish()
 	wantError(t, err, "NULL in its key")
+
+	rejected := collectRejects(db)
+	for range 2 {
+		check(t, db.Commit(t.Context(), &streaming.Results{Records: append(texts("a").Records, null)}, nil))
+	}
+	if got := fmt.Sprint(query(t, db, "SELECT coalesce(v, 'null') FROM t"), len(*rejected)); got != "[a] 2" {
+		t.Errorf("the stream's rows and dead letters: %s", got)
+	}
+}
+
+// Jobs and streams write lists to array columns.
+func arrays(t *testing.T, db *Stream) {
+	query(t, db, "CREATE TABLE t (grid int[], words text[], j jsonb)")
+	words := arrow.ListOf(arrow.BinaryTypes.String)
+	schema := arrow.NewSchema([]arrow.Field{
+		{Name: "words", Type: words}, {Name: "j", Type: words},
+		{Name: "grid", Type: arrow.ListOf(arrow.FixedSizeListOf(2, arrow.PrimitiveTypes.Int64))},
+	}, nil)
+	const rows = `{"grid":[[1,2],[3,null]],"words":["a\"\\,{\t\n","","NULL",null],"j":["x"]},{"grid":null,"words":[],"j":null}`
+	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"words":["cut"],"grid":[[0,0]]},`+rows+"]"))
+	check(t, err)
+	batch = batch.NewSlice(1, 3)
+	table, list := planned(t, db.to, "job-6"), &pb.CommitList{}
+	for range 2 { // only the first attempt adds the staging table's columns
+		w, err := table.Begin(t.Context(), "w", "", nil)
+		check(t, err)
+		check(t, w.WriteRecords(batch))
+		_, err = w.Finish()
+		check(t, err)
+		list.Files = []*pb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, 2)}}
+	}
+	check(t, table.Place(t.Context(), list))
+	check(t, db.Commit(t.Context(), &streaming.Results{Records: []arrow.RecordBatch{batch}}, nil))
+	if got := strings.Join(query(t, db, "SELECT to_json(t)::text FROM t ORDER BY ctid"), ","); got != rows+","+rows {
+		t.Errorf("got %s", got)
+	}
 }
 
 func privateStaging(t *testing.T, db *Stream) {

@@ -27,7 +27,8 @@ type writer struct {
 	table   *Table
 	worker  string
 	attempt int64
-	session *session // nil before the first COPY
+	session *session // nil before connect
+	staged  []column // of the staging table; nil before connect
 	columns []column // nil before the first batch
 	text    []byte   // rows that are not sent yet
 
@@ -50,7 +51,12 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 	} else if !slices.Equal(columns, w.columns) {
 		return processor.Fatal("the result's columns differ between its batches: declare them (--columns)")
 	}
-	appendRow, prefix := rowEncoder(batch), fmt.Sprintf("%d\t", w.attempt)
+	if slices.ContainsFunc(batch.Schema().Fields(), isList) { // the text of a list depends on its column's type
+		if err := w.connect(); err != nil {
+			return err
+		}
+	}
+	appendRow, prefix := rowEncoder(batch, w.staged), fmt.Sprintf("%d\t", w.attempt)
 	for row := range int(batch.NumRows()) {
 		w.text = append(strconv.AppendInt(append(w.text, prefix...), w.rows, 10), '\t')
 		before := len(w.text)
@@ -65,26 +71,32 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
+// connect opens the attempt's connection and prepares the staging table, unless that is done.
+func (w *writer) connect() (err error) {
+	if w.session != nil {
+		return nil
+	}
+	if w.session, err = w.table.open(w.ctx, outage); err != nil {
+		return err
+	}
+	return w.table.describe(w.session.locked(w.ctx, w.table.staging, w.addColumns))
+}
+
 // flush sends the waiting rows.
-func (w *writer) flush() (err error) {
-	if w.session == nil {
-		if w.session, err = w.table.open(w.ctx, outage); err != nil {
-			return err
-		}
-		err = w.session.locked(w.ctx, w.table.staging, w.addColumns)
+func (w *writer) flush() error {
+	if err := w.connect(); err != nil {
+		return err
 	}
-	if err == nil {
-		err = w.session.copy(w.ctx, w.table.staging, "_millrace_attempt, _millrace_row, "+nameList(w.columns), w.text)
-	}
+	err := w.session.copy(w.ctx, w.table.staging, "_millrace_attempt, _millrace_row, "+nameList(w.columns), w.text)
 	w.text = w.text[:0]
 	return w.table.describe(err)
 }
 
 // addColumns gives the staging table the result's columns, unless another attempt was first. They have the types
 // of the output table if that exists, so that PostgreSQL converts the values in parallel.
-func (w *writer) addColumns() error {
+func (w *writer) addColumns() (err error) {
 	s := w.session
-	if staged, err := w.table.stagedColumns(w.ctx, s); err != nil || len(staged) > 0 {
+	if w.staged, err = w.table.stagedColumns(w.ctx, s); err != nil || len(w.staged) > 0 {
 		return err
 	}
 	if err := s.checkKey(w.columns); err != nil {
@@ -105,20 +117,27 @@ func (w *writer) addColumns() error {
 		} else if len(existing) > 0 {
 			return processor.Fatal("the table %s has no column %q: rename it with AS, or leave it out; the table has %.500s", s.to.GetTable(), c.Name, nameList(existing))
 		}
-		changes = append(changes, "ADD "+c.definition())
+		w.staged, changes = append(w.staged, c), append(changes, "ADD "+c.definition())
 	}
 	if refusesNull {
-		changes = append(changes, fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNull, strings.Join(s.keys(), ", ")))
+		changes = append(changes, s.addKeyNotNull())
 	}
 	return s.exec(w.ctx, "ALTER TABLE %s %s", w.table.staging, strings.Join(changes, ", "))
 }
 
-// refusesNullKeys reports whether the table exists, and its index can't find a key with a NULL. Such rows would be
-// merged within a job, and added again by the next job.
+// addKeyNotNull returns the clause of ALTER TABLE that refuses a NULL in a key.
+func (s *session) addKeyNotNull() string {
+	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNull, strings.Join(s.keys(), ", "))
+}
+
+// refusesNullKeys reports whether the table exists, and its key's index can't find a key with a NULL. Such rows
+// would be merged within a commit, and added again by the next one.
 func (s *session) refusesNullKeys(ctx context.Context) (refuses bool, err error) {
 	if len(s.to.GetKey()) > 0 { // PostgreSQL 14 lacks the column, so it is read from JSON
 		err = s.conn.QueryRow(ctx, `SELECT coalesce(bool_and(NOT to_jsonb(i) @> '{"indnullsnotdistinct": true}'), false)
-			FROM pg_index i WHERE indrelid = to_regclass($1)`, s.table()).Scan(&refuses)
+			FROM pg_index i, LATERAL (SELECT array_agg(attname::text) AS names FROM pg_attribute
+				WHERE attrelid = indrelid AND attnum = ANY (indkey[0:indnkeyatts-1])) a
+			WHERE indrelid = to_regclass($1) AND indisunique AND indpred IS NULL AND names @> $2 AND names <@ $2`, s.table(), s.to.GetKey()).Scan(&refuses)
 	}
 	return refuses, err
 }

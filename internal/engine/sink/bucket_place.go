@@ -66,13 +66,17 @@ type bucketCommit struct {
 }
 
 // apply does everything but the cleanup. Discard can undo it until the verdict, which follows the last copy.
+// A commit that removes nothing marks success before its verdict, so that no change is left that could fail.
 func (c *bucketCommit) apply(ctx context.Context) error {
 	if err := c.checkMarker(ctx); err != nil {
 		return err
 	}
 	verdict, err := c.read(ctx, c.verdictName(), maxWordBytes)
 	if errors.Is(err, fs.ErrNotExist) {
-		if err = c.copyFiles(ctx); err == nil {
+		if err = c.copyFiles(ctx); err == nil && !c.mode.removes() {
+			err = c.markSuccess(ctx)
+		}
+		if err == nil {
 			verdict, err = c.propose(ctx, c.verdictName(), keepVerdict)
 		}
 	}
@@ -81,8 +85,11 @@ func (c *bucketCommit) apply(ctx context.Context) error {
 	} else if verdict != keepVerdict {
 		return processor.Fatal("the commit to %s was taken back, because the job has ended or another job overwrites the folder", c.path)
 	}
+	if !c.mode.removes() {
+		return c.checkMarker(ctx) // as in complete
+	}
 	if err := c.complete(ctx); err != nil {
-		return fmt.Errorf("all new files are in %s, but previous files may remain, and %s may be missing: %w", c.path, SuccessMark, err)
+		return fmt.Errorf("all new files are in %s, but previous files may remain, and %s may be missing, until you run the job again: %w", c.path, SuccessMark, err)
 	}
 	return nil
 }
@@ -130,6 +137,14 @@ func (c *bucketCommit) complete(ctx context.Context) error {
 	if len(old) == 0 { // the verdict counts only if no cleanup has removed an earlier one
 		err = c.checkMarker(ctx)
 	}
+	if err != nil {
+		return err
+	}
+	return c.markSuccess(ctx)
+}
+
+// markSuccess writes the receipt, if the job needs one, and then the success mark.
+func (c *bucketCommit) markSuccess(ctx context.Context) (err error) {
 	for _, name := range []string{c.receipt(c.list), SuccessMark} {
 		if err == nil && name != "" {
 			err = c.copyOut(ctx, &pb.OutputFile{Aside: emptyName, Name: name})

@@ -25,7 +25,8 @@ type commitCase struct {
 }
 
 var commitCases = map[string]commitCase{
-	"new": {&pb.FileSink{}, "out2/x", "out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out2/x=old"},
+	"new":        {&pb.FileSink{}, "out2/x", "out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out2/x=old"},
+	"new, named": {&pb.FileSink{Name: "{name}"}, "out2/x", "out/_SUCCESS= out/_SUCCESS-j= out/a=j out/b=j out2/x=old"},
 	"overwrite": {&pb.FileSink{Overwrite: true}, "out/_SUCCESS out/a+%20 out/deep/x out2/x",
 		"out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out2/x=old"},
 	"overwrite, named": {&pb.FileSink{Overwrite: true, Name: "{name}"}, "out/_SUCCESS out/a out/y", "out/_SUCCESS= out/_SUCCESS-j= out/a=j out/b=j"},
@@ -139,6 +140,8 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 		}
 		if got := s.contents(); reached && !decided {
 			s.holds(s.before, at)
+		} else if !s.f.mode.removes() {
+			s.holds(s.want, at)
 		} else if strings.Count(got, "=j") != 2 || strings.Contains(got, stagingPrefix) {
 			s.Fatalf("at request %d, after the verdict: the bucket holds %q", at, got)
 		}

@@ -57,6 +57,11 @@ func (f *bucketFolder) backUp(ctx context.Context, list *pb.CommitList) (*pb.Com
 		return nil, err
 	}
 	undo := &pb.CommitList{}
+	for _, name := range []string{SuccessMark, f.receipt(list)} {
+		if f.mode == needsEmpty && name != "" { // the mark of a shared folder may be another job's
+			undo.Remove = append(undo.Remove, []byte(name))
+		}
+	}
 	for i, file := range list.GetFiles() {
 		if old[i].Key == "" {
 			undo.Remove = append(undo.Remove, []byte(file.GetName()))

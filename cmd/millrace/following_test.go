@@ -270,6 +270,14 @@ func TestRunsRepeatEachFilesOwnHeader(t *testing.T) {
 	w.done(w.run(args...), "k,v\n3,c\nv,k\nd,4\n")
 }
 
+func TestCutFilesKeepTheirOwnHeaders(t *testing.T) {
+	w := parallel(t, map[string]string{"a.csv": "k,v\n1,a\n", "b.csv": "v,k\nb,2\n"})
+	got := w.run("run", "-q", "--until", "now", "--batch-bytes", "1MiB", "--command", "cat", "*.csv")
+	if !strings.Contains(got.stdout, w.read("a.csv")) || !strings.Contains(got.stdout, w.read("b.csv")) {
+		t.Errorf("%+v", got)
+	}
+}
+
 // Each run adds a file to the partitions that it has rows for, and reports only its own files.
 func TestRunsWritePartitions(t *testing.T) {
 	needSQL(t)

@@ -80,8 +80,8 @@ func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, wan
 	if err != nil {
 		return false, err
 	}
-	if want == pb.Format_FORMAT_CSV && header && len(in.Columns) > 0 {
-		if _, err := to.Write(dialect.AppendRecord(nil, NamesOf(in.Columns))); err != nil {
+	if names := headerOf(in); want == pb.Format_FORMAT_CSV && header && len(names) > 0 {
+		if _, err := to.Write(dialect.AppendRecord(nil, names)); err != nil {
 			return false, err
 		}
 	}
@@ -99,6 +99,15 @@ func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, wan
 		}
 	}
 	return j.unfinished, j.flush(true)
+}
+
+// headerOf returns the names of the fields in CSV text. All parts have the same: the planner rewrites files that
+// differ, and a stream passes them separately.
+func headerOf(in processor.Input) []string {
+	if len(in.Parts) > 0 && in.Parts[0].Fields != nil {
+		return in.Parts[0].Fields
+	}
+	return NamesOf(in.Columns)
 }
 
 // joiner gathers the text of parts into large writes.

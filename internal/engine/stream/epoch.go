@@ -41,6 +41,8 @@ func (e *epoch) consume(pieces []sources.Piece) error {
 	process := e.process
 	if e.plan.GetWholeFiles() {
 		process = e.processFiles
+	} else if steps := e.plan.GetRows(); len(steps) > 0 && steps[0].GetCommand() != nil {
+		process = e.processByHeader
 	}
 	if err := process(pieces); err != nil {
 		return err
@@ -50,6 +52,20 @@ func (e *epoch) consume(pieces []sources.Piece) error {
 		e.clock.See(fragment, high)
 	}
 	return nil
+}
+
+// processByHeader processes CSV pieces with different headers separately, because a program gets only one header.
+func (e *epoch) processByHeader(pieces []sources.Piece) error {
+	from := 0
+	for i, p := range pieces {
+		if !slices.Equal(p.Columns, pieces[from].Columns) {
+			if err := e.process(pieces[from:i]); err != nil {
+				return err
+			}
+			from = i
+		}
+	}
+	return e.process(pieces[from:])
 }
 
 // count reports the records that were read.

@@ -206,3 +206,16 @@ func TestIncrementalRetriesBadRecordsAfterLaterRuns(t *testing.T) {
 		})
 	}
 }
+
+func TestStoredAppendAddsGoodRecordsOnce(t *testing.T) {
+	w := parallel(t, map[string]string{"list.txt": "a\nb\n", "a": "a\n"})
+	args := []string{"run", "--store", "state", "--append", "-o", "out/", "--retries", "0", "--max-bad", "1", "--each-line", "--command", "cat {}", "list.txt"}
+	for range 2 {
+		w.want(w.run(args...), 1, "")
+		w.holds("out", "a")
+	}
+	w.write("b", "b\n")
+	w.done(w.run(args...), "", "1 succeeded")
+	w.holds("out", "a b")
+	w.keepsNoJob()
+}

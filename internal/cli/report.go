@@ -332,7 +332,7 @@ func (r *reporter) writeFiles(jobErr error) error {
 // failed again.
 func (r *reporter) hasBadRecords() bool {
 	bad := r.summary.GetJob().GetStats().GetCounters().GetRecordsSkipped()
-	if retry := r.summary.GetRetry(); retry.GetRecords() > 0 {
+	if retry := r.summary.GetRetry(); retry.GetRecords() > 0 && r.conn != nil { // a local run answers for its whole job
 		bad = retry.GetRecords() - retry.GetSucceeded()
 	}
 	return bad > 0 && !r.options.allowBad

@@ -99,16 +99,25 @@ func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Opti
 		return r.end(ctx, orInterrupted(ctx, err))
 	}
 	r.latest.Store(retry.GetJob())
-	outcome := &pb.RetryOutcome{Records: retry.GetRecords(), Folder: retry.GetFolder(), Whole: retry.GetWhole()}
-	r.summary.Retry = outcome
+	r.summary.Retry = outcomeOf(retry)
 	if !wait {
 		return r.end(ctx, nil)
 	}
-	err = r.followOnCluster(ctx, retry.GetJob(), false)
+	return r.end(ctx, r.summarizeRetry(retry, r.followOnCluster(ctx, retry.GetJob(), false)))
+}
+
+func outcomeOf(retry *pb.RetryJobResponse) *pb.RetryOutcome {
+	return &pb.RetryOutcome{Records: retry.GetRecords(), Folder: retry.GetFolder(), Whole: retry.GetWhole()}
+}
+
+// summarizeRetry adds a retry's outcome to r.summary. It returns the error of following the job, or else the retry's.
+func (r *run) summarizeRetry(retry *pb.RetryJobResponse, err error) error {
+	outcome := outcomeOf(retry)
+	r.summary.Retry = outcome
 	switch last := r.latest.Load(); {
 	case last.GetFailure() != nil:
 		outcome.Folder, outcome.Whole = "", false
-		// When a retry of dead letters fails, the job's state is still DONE, and followOnCluster returns nil.
+		// When a retry of dead letters fails, the job's state is still DONE, and following it returns nil.
 		// So the failure is reported here.
 		if err == nil {
 			err = failureError("the retry", last)
@@ -117,7 +126,7 @@ func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Opti
 		setAsideAgain := recordsSetAside(last) - recordsSetAside(retry.GetJob())
 		outcome.Succeeded = max(outcome.Records-setAsideAgain, 0)
 	}
-	return r.end(ctx, err)
+	return err
 }
 
 // emit passes an event to Options.Emit. It drops events that arrive after the end event.

@@ -41,13 +41,14 @@ var deterministic = proto.MarshalOptions{Deterministic: true}
 // the next run of the same command can continue it.
 type storedRun struct {
 	*run
-	local   Local
-	all     store.Store
-	name    string      // of the job's folder
-	folder  store.Store // this job's part of the store
-	claim   *claim      // reserves the job's --key or output folder; may be nil
-	retried bool        // this run found an ended job in the store, and retried it
-	cleanup cleanup
+	local    Local
+	all      store.Store
+	name     string               // of the job's folder
+	folder   store.Store          // this job's part of the store
+	claim    *claim               // reserves the job's --key or output folder; may be nil
+	retry    *pb.RetryJobResponse // nil unless this run found an ended job in the store, and retried it
+	appended bool                 // an earlier run has added the job's good records to the output
+	cleanup  cleanup
 }
 
 // cleanup says what happens to a job in the store when its run ends.
@@ -134,6 +135,9 @@ func (s *storedRun) compare(ctx context.Context) error {
 		ifChanged = cmp.Or(ifChanged, Keep)
 	}
 	restart, err := s.checkChanges(before, now, ifChanged)
+	if err != nil && s.appends() {
+		err = invalid("%v; a restart appends all records, also those that the earlier run has appended", err)
+	}
 	if restart {
 		err = s.discard(ctx)
 	}
@@ -181,6 +185,14 @@ func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error
 	if err == nil {
 		defer context.AfterFunc(ctx, func() { cluster.Cancel(context.Cause(ctx)) })()
 		err = s.run.follow(ctx, cluster.Alive())
+		if s.appended {
+			s.summary.Output = nil // it counts the earlier run's files
+		}
+		if s.appended && s.retry != nil {
+			if err = s.summarizeRetry(s.retry, err); err == nil {
+				s.notef("%s", view.RetrySummary(s.summary))
+			}
+		}
 		if s.isFinished(s.latest.Load()) {
 			s.cleanup = removeJob
 		}
@@ -217,12 +229,15 @@ func (s *storedRun) resume(ctx context.Context) error {
 	if err := s.claim.hold(ctx, job.GetId()); err != nil {
 		return err
 	}
+	if s.appended = s.appends() && isDone(job); s.appended {
+		s.notef("an earlier run has appended the good records, so they are not added again")
+	}
 	if s.hasWorkLeft(job) {
 		retry, err := s.client.Retry(ctx, job.GetId())
 		if err != nil {
 			return err
 		}
-		job, s.retried = retry.GetJob(), true
+		job, s.retry = retry.GetJob(), retry
 		s.latest.Store(job)
 		if n := retry.GetRecords(); n > 0 {
 			unit := "failed record"
@@ -288,9 +303,15 @@ func keyAfter(earlier []*pb.Job) string {
 
 // hasWorkLeft reports whether an ended job has work that a run should retry. If the job is done, that
 // work is its bad records. These aren't retried if the user passed --allow-bad, or if the workers have
-// already written the output files.
+// already written an output that the job doesn't append to.
 func (s *storedRun) hasWorkLeft(job *pb.Job) bool {
-	return job.GetRetriable() && (!isDone(job) || s.readsResult() && !s.local.AllowBad)
+	retriesBad := (s.readsResult() || s.appends()) && !s.local.AllowBad
+	return job.GetRetriable() && (!isDone(job) || retriesBad)
+}
+
+// appends reports whether the job adds to a folder or a table.
+func (s *storedRun) appends() bool {
+	return s.spec.GetSink().GetFiles().GetAppend() || s.spec.GetSink().GetPostgres().GetAppend()
 }
 
 // isFinished reports whether the job can be removed from the store, because no later run needs it.
@@ -298,7 +319,10 @@ func (s *storedRun) isFinished(job *pb.Job) bool {
 	if s.spec.GetFollow() != nil || !api.Ended(job.GetState()) { // the next run of a stream needs its checkpoint
 		return false
 	}
-	hopeless := s.retried && isHopeless(job) // removing the job lets the next run start over
+	if isDone(job) && s.appends() { // bad records fail the command, and its repetition must not add the good ones again
+		return s.local.AllowBad || recordsSetAside(job) == 0
+	}
+	hopeless := s.retry != nil && isHopeless(job) // removing the job lets the next run start over
 	if s.hasWorkLeft(job) && job.GetStats().GetBatchesDone() > 0 && !hopeless {
 		return false
 	}

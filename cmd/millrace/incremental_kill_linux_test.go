@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -197,4 +198,27 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 	w.done(w.run(append(args, "--overwrite")...), "")
 	w.holds("out", recordsOf(files))
 	w.keepsNoJob()
+}
+
+// One write of a run is delayed until its lease is gone, and another run has done all the work.
+func TestOvertakenIncrementalRunLeavesNothingInABucket(t *testing.T) {
+	t.Parallel()
+	server := storetest.NewBucket(t, "gs").Server
+	for _, delayed := range []string{".input", "_millrace"} {
+		w, b := place(t, map[string]string{"in/a.txt": "a\n"}), server.NewBucket(t)
+		args := []string{"run", "--incremental", "--store", b.URL("state"), "--command", "cat", "in", "-o", b.URL("out/")}
+		w.env = b.Env()
+		var overtaken atomic.Bool
+		b.Hook(func(r storetest.Request) storetest.Fault {
+			if storetest.Is(storetest.Write)(r) && strings.Contains(r.String(), delayed) && !overtaken.Swap(true) {
+				b.Remove(b.Keys("state/runs/incremental-lease")[0])
+				w.done(w.run(args...), "")
+			}
+			return storetest.Fault{}
+		})
+		w.fails(w.run(args...), "has taken")
+		if left := append(b.Keys("state/runs/incremental-job"), b.Keys("out/")...); len(left) != 2 {
+			t.Errorf("%s: want one file and _SUCCESS: %v", delayed, left)
+		}
+	}
 }

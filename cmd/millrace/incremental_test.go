@@ -219,3 +219,51 @@ func TestStoredAppendAddsGoodRecordsOnce(t *testing.T) {
 	w.holds("out", "a b")
 	w.keepsNoJob()
 }
+
+func TestIncrementalLimitNeedsAnOrder(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{"in/1.csv": "x\n1\n", "in/2.csv": "x\n2\n", "t.csv": "y\n7\n"})
+	for _, query := range []string{"FROM 'in/*.csv' LIMIT 1", "WITH a AS (FROM 'in/*.csv') SELECT sum(x) FROM (FROM a LIMIT 1)"} {
+		w.fails(w.run(incrementally(query)...), "would count as done")
+	}
+	w.done(w.run(incrementally("SELECT x, (FROM 't.csv' LIMIT 1) AS y FROM input ORDER BY x DESC LIMIT 1", "in")...), "x,y\n2,7\n")
+}
+
+func TestIncrementalParquetKeepsItsColumns(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{"in/k=1/.keep": ""})
+	for _, step := range [][3]string{
+		{"1", "1.5::DOUBLE AS a, 'x' AS b", "a,b,k\n1.5,x,1\n"},
+		{"2", "3 AS c, 2 AS a", "a,b,c,k\n2.0,,3,1\n"},
+	} {
+		w.done(w.run("run", "SELECT "+step[1], "-o", "in/k=1/"+step[0]+".parquet"), "")
+		w.done(w.run(incrementally("FROM input", "in")...), step[2])
+	}
+}
+
+func TestIncrementalBadRecordsOutliveIdleRunsAndChangedFiles(t *testing.T) {
+	w := parallel(t, map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n", "good": "a\n"})
+	args := incrementally("--command", "grep -f good {}", "in", "-o", "out/", "--output-name", "{name}", "--retries", "0", "--max-bad", "1", "--dead-letters", "dead")
+	w.want(w.run(args...), 1, "", "--retry-bad")
+	if w.done(w.run(args...), "", "nothing new"); !strings.Contains(w.read("dead"), "2.txt") {
+		t.Error("the dead letters are gone")
+	}
+	w.write("in/1.txt", "aa\n")
+	w.done(w.run(args...), "")
+	w.write("good", "b\n")
+	w.done(w.run(append(args, "--retry-bad")...), "")
+	w.holds("out", "aa b")
+}
+
+func TestIncrementalRunSkipsBrokenLinksAndNames(t *testing.T) {
+	w := parallel(t, map[string]string{"in/a.txt": "a\n"})
+	if err := os.Symlink("../later", w.path("in/link.txt")); err != nil {
+		t.Fatal(err)
+	}
+	args := incrementally("--command", "cat", "in", "-q")
+	w.done(w.run(args...), "a\n", "1 broken link")
+	w.write("later", "b\n")
+	if os.WriteFile(w.path("in/\xff.txt"), nil, 0o600) == nil { // some file systems refuse the name
+		w.want(w.run(args...), 1, "b\n", `\xff.txt": rename it`)
+	}
+}

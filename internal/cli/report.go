@@ -312,7 +312,8 @@ func (r *reporter) withStatus(err error) error {
 // writeFiles finishes the --dead-letters file, and writes the --stats file. If jobErr is not nil, the
 // statistics record it as the job's error.
 func (r *reporter) writeFiles(jobErr error) error {
-	if r.deadLetters != nil && r.followedToEnd() && r.lettersErr == nil {
+	ranJob := r.followedToEnd() && r.summary.GetJob() != nil // an incremental run may find nothing new
+	if r.deadLetters != nil && ranJob && r.lettersErr == nil {
 		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
 	}
 	if r.lettersErr != nil {

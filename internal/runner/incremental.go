@@ -90,6 +90,9 @@ func (r *run) runIncremental(ctx context.Context, local Local, config embedded.C
 		if err := step(ctx); err != nil && ctx.Err() != nil {
 			return &interruptedError{"interrupted: run the same command again to continue", context.Cause(ctx)}
 		} else if err != nil {
+			if left := n.removeStrays(ctx); left != nil {
+				n.notef("temporary files of the run %s may remain: %v", n.journal.Job.Name, left)
+			}
 			return err
 		}
 	}
@@ -98,6 +101,9 @@ func (r *run) runIncremental(ctx context.Context, local Local, config embedded.C
 	}
 	if n.leftBad && !local.AllowBad {
 		return errors.New("some records remain set aside, so the exit status is 1; --allow-bad makes it 0")
+	}
+	if len(n.input.misnamed) > 0 && !local.AllowBad {
+		return errors.New("some files were skipped for their names, so the exit status is 1; --allow-bad makes it 0")
 	}
 	return nil
 }
@@ -183,7 +189,8 @@ func (n *incrementalRun) continueEarlier(ctx context.Context) error {
 	return n.runJob(ctx, in)
 }
 
-// retryBad runs the records again that earlier runs have set aside, if the user asks for that.
+// retryBad runs the records again that earlier runs have set aside, if the user asks for that. The worker
+// checks the versions of the files that a retry reads. The run's other files may have changed.
 func (n *incrementalRun) retryBad(ctx context.Context) error {
 	if !n.local.RetryBad || n.overwrites {
 		return nil
@@ -195,11 +202,6 @@ func (n *incrementalRun) retryBad(ctx context.Context) error {
 		in, err := n.storedInput(ctx, name)
 		if err != nil {
 			return err
-		}
-		if path := n.input.firstChanged(in.files()); path != "" {
-			n.notef("the bad records of the run %s can't be retried: its file %s has changed, or is not in the input", name, path)
-			n.leftBad = true
-			continue
 		}
 		if err := n.journal.Append(ctx, n.journal.Begin(history.Job{Name: newJobName(), Retries: name, Sink: in.RetrySink})); err != nil {
 			return err

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
@@ -18,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/runner/history"
 	"github.com/millrace/millrace/internal/runner/journal"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // growingInput is the listing of an incremental run's input.
@@ -30,6 +32,8 @@ type growingInput struct {
 	folders    []string // as in planner.Increment
 	notes      []string
 	definition history.Definition
+	// brokenLinks and misnamed are the paths that the run skips. The names of misnamed are not UTF-8.
+	brokenLinks, misnamed []string
 }
 
 // list lists the input, and finds the job's definition.
@@ -60,7 +64,29 @@ func (n *incrementalRun) list(ctx context.Context) error {
 		return invalid("the output folder %s holds files of the input, which --overwrite would remove: name another folder, or delete them if they are earlier output",
 			n.target.GetSink().GetFiles().GetFolder())
 	}
-	return n.input.leaveOut(storeFolder, "--store")
+	if err := n.input.leaveOut(storeFolder, "--store"); err != nil {
+		return err
+	}
+	n.skipUnreadable()
+	return nil
+}
+
+// skipUnreadable reports the paths that no job can read. They don't count as done, so the run goes on without them.
+func (n *incrementalRun) skipUnreadable() {
+	in := n.input
+	in.files = slices.DeleteFunc(in.files, func(f *pb.Fragment) bool {
+		if utf8.ValidString(f.GetPath()) {
+			return false
+		}
+		in.misnamed = append(in.misnamed, f.GetPath())
+		return true
+	})
+	if paths := in.brokenLinks; len(paths) > 0 {
+		n.notef("skipped %s %q", view.Count(int64(len(paths)), "broken link,", "broken links, such as"), paths[0])
+	}
+	if paths := in.misnamed; len(paths) > 0 {
+		n.notef("skipped %s %q: rename it", view.Count(int64(len(paths)), "file whose path is not UTF-8,", "files whose paths are not UTF-8, such as"), paths[0])
+	}
 }
 
 // listGrowing lists a job's input. If the first query names its files itself, the input is its only table, or
@@ -78,6 +104,7 @@ func listGrowing(ctx context.Context, spec *pb.JobSpec) (_ *growingInput, err er
 	for _, t := range tables {
 		in := &growingInput{table: t.GetName(), name: api.Clip(strings.Join(t.GetSource().GetFiles(), ", "), 200)}
 		options := source.Options{Growing: true, Note: func(note string) { in.notes = append(in.notes, note) }}
+		options.BrokenLink = func(path string) { in.brokenLinks = append(in.brokenLinks, path) }
 		if in.files, err = source.List(ctx, t.GetSource(), options); err != nil {
 			return nil, err
 		}

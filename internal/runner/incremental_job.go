@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/runner/history"
 	"github.com/millrace/millrace/internal/runner/journal"
 	"github.com/millrace/millrace/internal/store"
@@ -62,7 +63,8 @@ func (n *incrementalRun) runJob(ctx context.Context, in *jobInput) error {
 	case err == nil && job.GetFailure() == nil:
 		return j.commit(ctx, in, job)
 	case err == nil: // a job is done again after its retry has failed
-		n.notef("the retry of the run %s failed: %s", j.Retries, job.GetFailure().GetMessage())
+		advice := "put it back as it was, or build everything again with --overwrite"
+		n.notef("the retry of the run %s failed: %s", j.Retries, strings.Replace(job.GetFailure().GetMessage(), source.GoneAdvice, advice, 1))
 		n.summary.WallTime, n.leftBad = nil, true
 		return j.endRetry(ctx)
 	case n.journal.IsOvertaken(ctx): // the other run has removed the staged output
@@ -244,4 +246,24 @@ func (n *incrementalRun) finish(ctx context.Context) error {
 		}
 	}
 	return j.Append(ctx, j.Clear())
+}
+
+// removeStrays cleans up after this run's job if another run has taken it over and ended it. This run may have
+// been suspended meanwhile, and have written more after the other's cleanup.
+func (n *incrementalRun) removeStrays(ctx context.Context) error {
+	job := n.journal.Job
+	if n.journal.Phase == history.Idle || !n.journal.IsOvertaken(ctx) {
+		return nil
+	}
+	now, err := journal.Read(ctx, n.store)
+	if err != nil {
+		return err
+	}
+	if isUnderWay := now.Phase == history.Running || now.Phase == history.Committed; isUnderWay && now.Job.Name == job.Name {
+		return nil // its cleanup is still to come
+	}
+	if !slices.Contains(now.Kept, job.Original()) {
+		err = store.DeleteAll(ctx, n.store, jobPrefix+job.Original())
+	}
+	return errors.Join(err, removeStaging(ctx, job, true)) // the output may be in place, and must stay
 }

@@ -45,7 +45,7 @@ func (j *incrementalJob) replaceable(in *jobInput) func(name string) bool {
 	names := map[string]bool{}
 	if pattern := decode[pb.Sink](j.Sink).GetFiles().GetName(); pattern != "" {
 		for _, f := range in.files() {
-			names[sink.NameOf(pattern, in.Definition.InputFolder, f.Path)] = j.journal.Has(f.Path)
+			names[sink.NameOf(pattern, in.Definition.InputFolder, f.Path)] = j.journal.MayReplace(f)
 		}
 	}
 	return func(name string) bool { return names[name] }

@@ -66,6 +66,9 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 	} else if p.sniffed.Mixed {
 		p.plan.Columns, err = p.queries.Unite(ctx, tables)
 	}
+	if earlier := p.earlierShape(); err == nil && len(earlier) > 0 {
+		tables, err = append(tables, earlier), p.inheritShape(ctx, earlier)
+	}
 	// DuckDB would round the integers and decimals of other files to FLOAT.
 	for _, c := range slices.Concat(tables...) {
 		united, own := format.Find(p.plan.GetColumns(), c.GetName()), c.GetType()
@@ -98,12 +101,18 @@ func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
 	columns, err := p.queries.DescribeParquet(ctx, paths, p.sniffed.Mixed)
 	for _, c := range columns {
 		c.Type = cmp.Or(p.recorded(func(s *source.Shape) string { return s.Marked[c.GetName()] }), c.GetType())
-		// In files that differ, a column without its own name would be NULL.
-		if p.sniffed.Mixed && format.Find(p.sniffed.Columns, c.GetName()) == nil {
-			return nil, processor.Fatal("%s: its column %q needs a unique name, because the files differ", p.sniffed.Shapes[0].Path, c.GetName())
+	}
+	return columns, cmp.Or(err, p.checkUniqueNames(columns))
+}
+
+// checkUniqueNames refuses a column that DuckDB has renamed. It would be NULL if the files differ.
+func (p *planner) checkUniqueNames(columns []*pb.Column) error {
+	for _, c := range columns {
+		if p.plan.GetMixed() && format.Find(p.sniffed.Columns, c.GetName()) == nil {
+			return processor.Fatal("%s: its column %q needs a unique name, because the files differ", p.sniffed.Shapes[0].Path, c.GetName())
 		}
 	}
-	return columns, err
+	return nil
 }
 
 // pathOf returns the local file in which DuckDB finds a shape.

@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
@@ -23,7 +24,7 @@ type Increment struct {
 	Files []*pb.Fragment
 	// Folders count for the common folder in the names of output files, beside those of Files.
 	Folders []string
-	// Earlier has only the columns that earlier jobs have guessed, and their CSV options. A few new files often
+	// Earlier has only the columns that earlier jobs have found, and their CSV options. A few new files often
 	// show less than all files would: a field may be absent, or all prices may be whole numbers.
 	Earlier *pb.Plan
 	// Guessed gets the value of Earlier for the next job. It may be nil.
@@ -75,7 +76,7 @@ func (p *planner) inheritColumns() {
 	var inherited []*pb.Column
 	for _, earlier := range p.increment.Earlier.GetColumns() {
 		switch c := format.Find(p.plan.GetColumns(), earlier.GetName()); {
-		case !earlier.GetGuessed(): // it is a folder's
+		case !earlier.GetGuessed(): // it is a folder's, or a shape's
 		case c == nil:
 			inherited = append(inherited, proto.CloneOf(earlier))
 		case c.GetGuessed():
@@ -113,6 +114,55 @@ func (p *planner) inheritType(c, earlier *pb.Column) {
 	}
 }
 
+// earlierShape returns the columns that earlier jobs have found in Parquet or Arrow files.
+func (p *planner) earlierShape() (columns []*pb.Column) {
+	if p.increment == nil {
+		return nil
+	}
+	for _, c := range p.increment.Earlier.GetColumns() {
+		if !c.GetGuessed() && (format.Find(p.plan.GetColumns(), c.GetName()) != nil || !p.fromFolders(c.GetName())) {
+			columns = append(columns, &pb.Column{Name: c.GetName(), Type: c.GetType(), Empty: c.GetEmpty()})
+		}
+	}
+	return columns
+}
+
+// inheritShape unites the columns of Parquet or Arrow files with those of earlier jobs, which come first.
+func (p *planner) inheritShape(ctx context.Context, earlier []*pb.Column) error {
+	own := p.plan.GetColumns()
+	var united []*pb.Column
+	for _, had := range earlier {
+		typ := had.GetType()
+		switch c := format.Find(own, had.GetName()); {
+		case c == nil, c.GetType() == typ, p.isUntyped(c):
+		case had.GetEmpty():
+			typ = c.GetType()
+		default:
+			both, err := p.queries.Unite(ctx, [][]*pb.Column{{had}, {c}})
+			if err != nil {
+				return err
+			}
+			typ = both[0].GetType()
+		}
+		united = append(united, &pb.Column{Name: had.GetName(), Type: typ})
+	}
+	for _, c := range own {
+		if format.Find(earlier, c.GetName()) == nil {
+			united = append(united, c)
+		}
+	}
+	if slices.EqualFunc(own, united, func(a, b *pb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
+		return nil
+	}
+	p.plan.Columns, p.plan.Mixed = united, true
+	return p.checkUniqueNames(own)
+}
+
+// isUntyped reports whether the job's Parquet or Arrow files have a column only with the type of NULL.
+func (p *planner) isUntyped(c *pb.Column) bool {
+	return format.Find(p.sniffed.Columns, c.GetName()).GetType() == sql.NoType
+}
+
 // inheritFolderType is inheritType for a guess from the names of folders: month=09 is text, so month=10 is too.
 func (p *planner) inheritFolderType(name, guess string) string {
 	if p.increment == nil {
@@ -138,14 +188,15 @@ func unitedType(earlier, later string) string {
 	return a.String()
 }
 
-// reportColumns passes the guessed columns on to the next job, and notes those whose type has changed.
+// reportColumns passes the undeclared columns on to the next job, and notes those whose type has changed.
 func (p *planner) reportColumns(ctx context.Context) error {
 	if p.increment == nil {
 		return nil
 	}
 	var guessed []*pb.Column
 	for _, own := range p.columns {
-		if !own.GetGuessed() && !slices.Contains(p.folders, own) {
+		ofShape := len(p.sniffed.Shapes) > 0 && slices.Contains(p.plan.GetColumns(), own)
+		if !own.GetGuessed() && !ofShape && !slices.Contains(p.folders, own) {
 			continue
 		}
 		c, earlier := proto.CloneOf(own), format.Find(p.increment.Earlier.GetColumns(), own.GetName())
@@ -154,8 +205,13 @@ func (p *planner) reportColumns(ctx context.Context) error {
 			c.Empty = detected.Empty
 		}
 		c.Empty = c.GetEmpty() && c.GetType() == "VARCHAR"
+		remedy := "--types"
+		if ofShape {
+			isNull := p.isUntyped(c) || earlier != nil && format.Find(p.sniffed.Columns, c.GetName()) == nil
+			c.Empty, remedy = isNull && (earlier == nil || earlier.GetEmpty()), "a CAST"
+		}
 		if guessed = append(guessed, c); earlier != nil && earlier.GetType() != c.GetType() {
-			p.source.Note(api.ChangeNote(c.GetName(), fmt.Sprintf("is %.200s now, and was %.200s in earlier runs (--types fixes a type)", c.GetType(), earlier.GetType())))
+			p.source.Note(api.ChangeNote(c.GetName(), fmt.Sprintf("is %.200s now, and was %.200s in earlier runs (%s fixes a type)", c.GetType(), earlier.GetType(), remedy)))
 		}
 	}
 	if p.increment.Guessed == nil {

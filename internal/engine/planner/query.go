@@ -42,6 +42,10 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return b.queryError(s, b.explainRefusal(ctx, s.GetSql(), err))
 	}
+	if d.Truncates && b.increment != nil {
+		return processor.Fatal("the LIMIT may leave files unread, which --incremental would count as done: " +
+			"try the query without --incremental, or add ORDER BY for the top rows of each run")
+	}
 	b.traits = d.Traits
 	defer func() { b.traits = derive.Traits{} }()
 	if err := b.findReads(ctx, s.GetSql()); err != nil {

@@ -96,7 +96,7 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 		return nil, err
 	}
 	var list []*pb.Fragment
-	w, named := &walker{ctx: ctx, roots: o.Roots, withHidden: src.GetHidden(), skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
+	w, named := &walker{ctx: ctx, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
 	add := func(path string, isFile bool, f *pb.Fragment) {
 		again, known := named[path]
 		if len(src.GetFiles()) > 1 { // one entry names no file twice
@@ -134,7 +134,7 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	if len(list) > api.MaxFragments && !o.Growing {
 		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), api.MaxFragments)
 	}
-	if i := slices.IndexFunc(list, func(f *pb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 {
+	if i := slices.IndexFunc(list, func(f *pb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 && !o.Growing {
 		return nil, Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", list[i].GetPath())
 	}
 	return list, nil
@@ -275,7 +275,9 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	case !missing(failed):
 		err = unreadable(entry, failed)
 	default:
-		if _, failed := w.roots.Lstat(path); failed == nil {
+		if _, failed := w.roots.Lstat(path); failed == nil && w.brokenLink != nil {
+			w.brokenLink(path)
+		} else if failed == nil {
 			err = Problemf("%s: is a broken link", entry)
 		}
 	}

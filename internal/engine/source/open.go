@@ -76,8 +76,11 @@ func Current(ctx context.Context, f *pb.Fragment, in *roots.Roots) (*pb.Fragment
 	return now, err
 }
 
+// GoneAdvice ends the message about a file that has changed or is gone.
+const GoneAdvice = "run the job again to read it as it is now"
+
 func gone(f *pb.Fragment, text string) error {
-	return processor.InputGone("%s %s: run the job again to read it as it is now", f.GetPath(), text)
+	return processor.InputGone("%s %s: %s", f.GetPath(), text, GoneAdvice)
 }
 
 // decompressor reads the content of a file, and turns decompression errors into failures.

@@ -37,8 +37,11 @@ type Options struct {
 	Note func(sentence string)
 	// Threads may work at once; one for each core if 0.
 	Threads int
-	// Growing lets List return any number of files, also none for an entry. Its caller selects a job's files.
+	// Growing lets List return any number of files, also none for an entry, and names that are not UTF-8. Its
+	// caller selects a job's files.
 	Growing bool
+	// BrokenLink takes each link without a target. If it is nil, such a link fails List.
+	BrokenLink func(path string)
 	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.
 	AnyText bool
 	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.

@@ -21,6 +21,7 @@ type walker struct {
 	roots *roots.Roots
 	// withHidden lets all wildcards match hidden names.
 	withHidden bool
+	brokenLink func(path string) // as in Options
 	files      []string
 	// links has an error for each link that leads out of the data roots. Any user can make such
 	// a link, so it must not fail the jobs of others.
@@ -90,6 +91,8 @@ func (w *walker) match(path string, parts []string, up *trail) error {
 	case matched && errors.Is(err, syscall.ELOOP):
 		w.skipped[path] = false
 	case (literal || matched && len(parts) > 0) && missing(err):
+	case missing(err) && w.brokenLink != nil:
+		w.brokenLink(path)
 	case err != nil:
 		return unreadable(path, err)
 	case info.Mode().IsRegular() && len(parts) == 0:

@@ -115,8 +115,12 @@ func (h *History) Apply(e Entry) {
 	h.State, h.Output = e.State, e.Output
 }
 
-// Has reports whether some version of a file is committed.
-func (h *History) Has(path string) bool { return h.versions[path] != "" }
+// MayReplace reports whether the current job may replace a file's output. A retry must leave that of a later
+// version alone: a bucket may still serve the earlier one.
+func (h *History) MayReplace(f File) bool {
+	committed, known := h.versions[f.Path]
+	return known && (h.Job.Retries == "" || committed == f.Version)
+}
 
 // Compact returns a full entry that has the same effect as all entries so far, followed by e.
 func (h *History) Compact(e Entry) Entry {

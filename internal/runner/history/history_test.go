@@ -65,3 +65,12 @@ func TestJobsStayOnlyForTheirBadRecords(t *testing.T) {
 		t.Errorf("after overwriting, %d are obsolete and %d kept", len(got), len(h.Kept))
 	}
 }
+
+func TestRetryLeavesTheOutputOfALaterVersion(t *testing.T) {
+	h := &History{}
+	run(h, Job{Name: "second"}, Result{Files: []File{{"a", "2"}}})
+	h.Apply(h.Begin(Job{Name: "retry", Retries: "first"}))
+	if h.MayReplace(File{"a", "1"}) || !h.MayReplace(File{"a", "2"}) {
+		t.Error("a retry may replace only the output of the committed version")
+	}
+}

@@ -95,6 +95,8 @@ type Derivation struct {
 	// records. Limited means that it has a LIMIT and no ORDER BY, so that it might.
 	FirstRecords *int64
 	Limited      bool
+	// Truncates means that a LIMIT without ORDER BY, at any depth, may leave some of the input unread.
+	Truncates bool
 
 	// FileCondition is the query's condition on the PerFile columns, in SQL; empty if there is none.
 	// Files for which it isn't true can be skipped. It may fail on some values.
@@ -211,12 +213,12 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if err := checkSize(queries); err != nil {
 		return nil, err
 	}
-	traits := traitsOf(queries)
+	traits, truncates := traitsOf(queries), inputs > 0 && anywhere(queries, d.truncates)
 	if len(d.in.Columns) == 0 && batches > 0 {
 		return &Derivation{Kind: Direct, Whole: query, PerMicroBatch: true, Reason: eachBatch, Traits: traits}, nil
 	} else if len(d.in.Columns) == 0 {
 		out := asWritten(query, nil, "the columns are known only when the previous stage has ended (`columns` declares them)")
-		out.Traits = traits
+		out.Traits, out.Truncates = traits, truncates
 		out.FirstRecords, out.Limited = firstRecords(queries[len(queries)-1].(node))
 		return out, nil
 	}
@@ -245,7 +247,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 		out.Kind, out.Reason = One, "one batch: the query reads no table"
 	}
 	out.BatchColumns, out.FileCondition, out.Traits, out.ordered = d.columns, condition, traits, ordered
-	out.PerBatch, out.PerMicroBatch = volatile, batches > 0
+	out.PerBatch, out.PerMicroBatch, out.Truncates = volatile, batches > 0, truncates
 	return out, nil
 }
 

@@ -156,7 +156,8 @@ func (s *server) report(key string, f *failure) error {
 	case noCredentials:
 		kind, text = fs.ErrPermission, "access is denied ("+text+"), and no credentials were found: "+advice.login
 	}
-	return &Error{Location: location.WithoutQuery(s.location.WithKey(key)), Kind: cmp.Or(f.kind, kind), Text: redact(text)}
+	where := location.Clean(s.location.WithKey(key)) // a listing adds a slash to the name that the user gave
+	return &Error{Location: location.WithoutQuery(where), Kind: cmp.Or(f.kind, kind), Text: redact(text)}
 }
 
 // urlQuery matches a URL's last character before its query, and the query.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"sync"
 	"time"
 
 	"github.com/millrace/millrace/internal/gossip"
@@ -43,6 +44,8 @@ func (s *Server) Run(parent context.Context) error {
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
 		"slots", s.config.Slots, "tls", s.keeper != nil, "version", s.config.Version)
 	s.config.warnExposed()
+	var probe sync.WaitGroup
+	probe.Go(func() { s.roots.Probe(background, s.warnAboutRoot) })
 	err := s.agent.Run(ctx)
 	faults := []error{withoutCanceled(err)}
 	if errors.Is(err, context.Canceled) {
@@ -53,7 +56,12 @@ func (s *Server) Run(parent context.Context) error {
 		s.config.Logger.Info("the worker could not announce that it is leaving", "worker", s.config.Name, "error", err)
 	}
 	stopBackground()
+	probe.Wait()
 	return errors.Join(append(faults, withoutCanceled(<-gossiped), <-watched, s.roots.Close())...)
+}
+
+func (s *Server) warnAboutRoot(root string, err error) {
+	s.config.Logger.Warn("a data root can't be listed, so jobs that use it may fail: check --data-root", "worker", s.config.Name, "root", root, "error", err)
 }
 
 // follow notifies the agent of a new leader. It uses a goroutine, because gossip must not block.

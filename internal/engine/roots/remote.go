@@ -43,6 +43,26 @@ func (r *Roots) openRemote(given string) (remote, error) {
 	return remote{url, client, readOnly || l.IsWeb()}, err
 }
 
+// Probe sends a request to each root in a bucket, and calls failed for the roots that can't be listed. The calls
+// may be concurrent. A web server has no request that must succeed.
+func (r *Roots) Probe(ctx context.Context, failed func(root string, err error)) {
+	var probes sync.WaitGroup
+	for _, m := range r.remotes {
+		if location.Of(m.url).IsWeb() {
+			continue
+		}
+		probes.Go(func() {
+			for _, err := range m.client.List(ctx, location.Of(m.url+"/").Key, "", true) {
+				if err != nil && ctx.Err() == nil {
+					failed(m.url, err)
+				}
+				break
+			}
+		})
+	}
+	probes.Wait()
+}
+
 // checkRemotes refuses a read-only root that a job could change through another root.
 func (r *Roots) checkRemotes() error {
 	for _, inner := range r.remotes {

@@ -2,6 +2,8 @@ package roots
 
 import (
 	"errors"
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
@@ -38,6 +40,27 @@ func TestEveryRequestIsConfined(t *testing.T) {
 				t.Errorf("%q, call %d: %v", key, i, err)
 			}
 		}
+	}
+}
+
+func TestProbeReportsAMissingBucket(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if !strings.Contains(r.URL.Path, "/lake/") {
+			w.WriteHeader(http.StatusNotFound)
+		}
+		w.Write([]byte("{}"))
+	}))
+	defer server.Close()
+	t.Setenv("STORAGE_EMULATOR_HOST", server.URL)
+	r, err := Open([]string{"gs://lake/empty", "gs://lak/data", server.URL})
+	if err != nil {
+		t.Fatal(err)
+	}
+	failures := make(chan string, 3)
+	r.Probe(t.Context(), func(_ string, err error) { failures <- err.Error() })
+	close(failures)
+	if got := <-failures; !strings.HasPrefix(got, "gs://lak/data: the bucket doesn't exist") || len(failures) > 0 {
+		t.Errorf("got %q and %d more", got, len(failures))
 	}
 }
 

@@ -11,7 +11,9 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
@@ -229,6 +231,29 @@ func TestBucketOutputOnACluster(t *testing.T) {
 		if got := w.bucket.Get("one.txt"); got != "n0001\nn0000\n" {
 			w.Errorf("the object has %q", got)
 		}
+	})
+}
+
+func TestBucketOutputOfAJobFileAfterCancel(t *testing.T) {
+	eachLake(t, func(w lake) {
+		c := w.cluster()
+		c.worker("one", "--data-root", w.bucket.Root("out"))
+		w.write("slow.sh", "read x; echo $x; if [ $x = b -a ! -e '"+w.dir+"/again' ]; then sleep 1000; fi\n")
+		w.write("job.yaml", fmt.Sprintf("source: {files: [a.txt, b.txt]}\nbatch: {records: 1}\nstages: [{command: %q}]\n"+
+			"sink: {files: {folder: %q, overwrite: true}}\n", w.script("slow.sh"), w.bucket.URL("out")))
+		w.bucket.PutAll(map[string]string{"out/_SUCCESS": "", "out/old": "old\n"})
+		id := c.submit("job.yaml")
+		c.until(id, func(j *pb.Job) bool { return j.GetStats().GetBatchesDone() > 0 })
+		c.output(c.ask("cancel", id))
+		w.wantKeys("out/part")
+		c.output(c.ask("rm", id)) // until then, the staged files wait for a retry
+		for deadline := time.Now().Add(patience); len(w.bucket.Keys("out/_millrace")) > 0 && time.Now().Before(deadline); {
+			c.jobs() // paces the loop
+		}
+		w.wantLines("out/", "old")
+		w.write("again", "")
+		c.output(c.ask("submit", "--wait", "job.yaml"))
+		w.wantLines("out/", "a b")
 	})
 }
 

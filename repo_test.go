@@ -124,7 +124,7 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/store", "internal/bucket", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs", "api"},
+	"internal/engine": {"internal/store", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"internal/needs", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
@@ -141,6 +141,7 @@ var mayImport = map[string][]string{
 	"internal/factsv1":     {"api"},
 	"internal/protolist":   {},
 	"internal/sqlname":     {},
+	"internal/sqlsecret":   {"internal/location", "api"},
 	"api":                  {"internal/mtls", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs"},
 	"internal/needs":       {"api"},
 	"internal/placeholder": {},
@@ -148,7 +149,7 @@ var mayImport = map[string][]string{
 }
 
 var (
-	base      = []string{"internal/store", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "internal/needs", "api"}
+	base      = []string{"internal/store", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
 	testTools = []string{"internal/tests", "scripts"}

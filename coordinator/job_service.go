@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/sqlsecret"
 )
 
 // Limits of requests.
@@ -168,6 +169,9 @@ func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
 		return api.Errorf(api.Invalid, "the request has no job")
 	}
 	if err := api.Check(r.GetSpec()).Invalid(); err != nil {
+		return err
+	}
+	if err := sqlsecret.Check(r.GetSpec()).Invalid(); err != nil {
 		return err
 	}
 	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && alone) { // that worker reads the client's stdin itself

@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/sqlsecret"
 )
 
 // Check returns the faults of a job file, a query file or a query. It finds the faults that need
@@ -51,6 +52,9 @@ func localFaults(spec *pb.JobSpec) api.Faults {
 
 // checkQueries returns the faults of a job's queries, and of a COPY around the last one.
 func checkQueries(spec *pb.JobSpec) (faults api.Faults) {
+	if faults = sqlsecret.Check(spec); len(faults) > 0 {
+		return faults
+	}
 	job := &Job{Spec: proto.CloneOf(spec)}
 	if err := takeCopy(job); err != nil {
 		last := len(spec.GetStages()) - 1

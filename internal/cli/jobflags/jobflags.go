@@ -14,9 +14,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/runner/output"
+	"github.com/millrace/millrace/internal/sqlsecret"
 )
 
 // Job is the job that a command line describes.
@@ -87,11 +87,6 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if err := listToLines(spec); err != nil {
 		return nil, err
 	}
-	for _, stage := range spec.GetStages() {
-		if err := script.RefuseCredentials(stage.GetSql()); err != nil {
-			return nil, err
-		}
-	}
 	if err := takeCopy(job); err != nil {
 		return nil, err
 	}
@@ -107,7 +102,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if spec.GetTimeZone() == "" {
 		spec.TimeZone = localTimeZone()
 	}
-	faults := slices.Concat(api.Check(spec), checkTimeZone(spec.GetTimeZone()), checkOperators("stages", spec.GetStages()))
+	faults := slices.Concat(api.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), checkOperators("stages", spec.GetStages()))
 	if len(faults) > 0 {
 		return nil, f.translate(job.Query.placed(faults))
 	}

@@ -14,15 +14,17 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/sqlname"
+	"github.com/millrace/millrace/internal/sqlsecret"
 )
 
 // Read returns the query of a script, with its macros and views in place. It returns a *derive.Refusal
 // for a script that is wrong or not allowed.
 func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
-	if err := RefuseCredentials(sql); err != nil {
+	s := newSource(sql)
+	if err := s.refuseBucketSettings(); err != nil {
 		return nil, err
 	}
-	s := newSource(sql)
 	if at := slices.IndexFunc(s.tokens, func(t token) bool { return t.word == "`" }); at >= 0 {
 		return nil, s.refuse(at, `Parser Error: backticks are not supported: write a name as "my column", and a path as FROM 'orders/*.parquet'`)
 	}
@@ -64,13 +66,11 @@ func (s *source) statements() []span { return s.split(span{0, len(s.tokens)}, ";
 func (s *source) loadsBuiltIn(statement span) bool {
 	builtIn := []string{"httpfs", "aws", "azure", "json", "parquet", "icu"}
 	return s.is(statement.from, "install", "load") && statement.to == statement.from+2 &&
-		slices.Contains(builtIn, strings.ToLower(s.token(statement.from+1).text))
+		slices.Contains(builtIn, sqlname.Fold(s.token(statement.from+1).text))
 }
 
-// RefuseCredentials returns an error if a statement configures a bucket. It needs no DuckDB, so a client
-// can call it before a coordinator stores the script.
-func RefuseCredentials(sql string) error {
-	s := newSource(sql)
+// refuseBucketSettings returns an error if a statement configures a bucket.
+func (s *source) refuseBucketSettings() error {
 	for _, statement := range s.statements() {
 		at := statement.from + 1
 		for s.is(at, "or", "replace", "persistent", "temporary", "global", "session") {
@@ -78,9 +78,9 @@ func RefuseCredentials(sql string) error {
 		}
 		switch name := s.token(at).word; {
 		case s.is(statement.from, "create") && name == "secret":
-			return s.refuse(statement.from, "CREATE SECRET is not supported: %s", useEnvironment)
+			return s.refuse(statement.from, "CREATE SECRET is not supported: %s", sqlsecret.UseEnvironment)
 		case s.is(statement.from, "set") && bucketSetting.MatchString(name):
-			return s.refuse(statement.from, "SET %s is not supported: %s", name, useEnvironment)
+			return s.refuse(statement.from, "SET %s is not supported: %s", name, sqlsecret.UseEnvironment)
 		}
 	}
 	return nil
@@ -88,10 +88,6 @@ func RefuseCredentials(sql string) error {
 
 // bucketSetting matches the names of DuckDB's settings for buckets.
 var bucketSetting = regexp.MustCompile(`^(s3|azure)_`)
-
-// useEnvironment is the advice for a statement that configures a bucket.
-const useEnvironment = "remove it, since a bucket's settings come from the environment; for S3, set AWS_PROFILE, " +
-	"or AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL (see docs/guides/locations.md)"
 
 // Mentions reports whether a word, a name or a string of a script satisfies is.
 func Mentions(sql string, is func(text string) bool) bool {

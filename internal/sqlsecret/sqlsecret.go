@@ -1,0 +1,80 @@
+// Package sqlsecret finds credentials in a job's queries, so that the job is refused before it is stored. It
+// searches the whole text, because comments and invalid SQL are stored too. It guards against accidents, and
+// knows only the forms that DuckDB's users write.
+package sqlsecret
+
+import (
+	"fmt"
+	"regexp"
+	"strings"
+	"sync"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
+)
+
+// UseEnvironment is the advice for a statement that configures a bucket.
+const UseEnvironment = "remove it, since a bucket's settings come from the environment; for S3, set AWS_PROFILE, " +
+	"or AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL (see docs/guides/locations.md)"
+
+const (
+	databaseAdvice = "a query can't open a database, so export its tables as Parquet; " +
+		"to write to PostgreSQL, use --output 'postgres://user@host/database?table=name' and PGPASSWORD"
+	urlAdvice = "remove them, since they come from the environment, or pipe the file in, as in curl URL | millrace run … -; " +
+		"if the URL is only data, split it, as in 'https:' || '//…'"
+)
+
+// Parts of patterns. They match text in lower case.
+const (
+	// connection is a statement or a call that opens a database, up to a place in its first string.
+	connection = `(attach\s+((or|replace|database|if|not|exists)\s+)*|(postgres|mysql)_\w+\s*\(\s*)(e?'|\$\$)[^']*`
+	// password is user:password@. A secret key may hold a slash, but digits and a slash are a port.
+	password = `://[\w.~-][\w.~%-]*:(\d+|\d*[^\s'"/\d][^\s'"]*)@\w`
+	// value is the start of a parameter's value, as opposed to a wildcard or a placeholder.
+	value = `([\w+/-]|%[0-9a-f]{2})`
+)
+
+// form is one way to write a secret.
+type form struct {
+	name, advice string
+	pattern      *regexp.Regexp
+}
+
+var forms = sync.OnceValue(func() []form {
+	parameter := `(` + strings.Join(location.SecretParameters, "|") + `|s3_secret_access_key|s3_session_token)=`
+	return []form{
+		{"CREATE SECRET", UseEnvironment, regexp.MustCompile(`create\s+((or|replace|persistent|temporary)\s+)*secret\b([\w\s]|"[^"]*")*\(\s*\w+[\s']`)},
+		{"a bucket's key", UseEnvironment, regexp.MustCompile(`(set|pragma)\s+(\w+\s+)?"?(s3_secret_access_key|s3_session_token|azure_storage_connection_string)\b`)},
+		{"a database's password", databaseAdvice, regexp.MustCompile(connection + `((password|passwd|pwd|token)\s*=|` + password + `|'[^;]*\bencryption_key\b)`)},
+		{"a URL with credentials", urlAdvice, regexp.MustCompile(password + `|://[^\s']*[?&;]` + parameter + value)},
+	}
+})
+
+// Check returns a fault for each query that holds a secret. No fault quotes the query.
+func Check(spec *pb.JobSpec) api.Faults { return checkStages("stages", spec.GetStages()) }
+
+func checkStages(list string, stages []*pb.Stage) (faults api.Faults) {
+	for i, stage := range stages {
+		at := fmt.Sprintf("%s[%d]", list, i)
+		faults = append(faults, checkQuery(at+".sql", stage.GetSql())...)
+		faults = append(faults, checkStages(at+".repeat.stages", stage.GetRepeat().GetStages())...)
+		faults = append(faults, checkQuery(at+".repeat.until", stage.GetRepeat().GetUntil())...)
+	}
+	return faults
+}
+
+func checkQuery(field, query string) api.Faults {
+	if query == "" {
+		return nil
+	}
+	query = strings.ToLower(query)
+	for _, f := range forms() {
+		if found := f.pattern.FindStringIndex(query); found != nil {
+			line := 1 + strings.Count(query[:found[0]], "\n")
+			problem := fmt.Sprintf("has %s in line %d, which would be stored with the job", f.name, line)
+			return api.Faults{{Path: field, Problem: problem, Meant: f.advice}}
+		}
+	}
+	return nil
+}

@@ -47,7 +47,7 @@ func (w *world) killAtRequest(b *storetest.Bucket, args []string, text string, n
 				return storetest.Fault{}
 			}
 			turn.Lock()
-			defer context.AfterFunc(r.HTTP.Context(), turn.Unlock)
+			defer func() { context.AfterFunc(r.HTTP.Context(), turn.Unlock) }() // the turn ends with the request
 			if strings.Contains(r.String(), text) {
 				if n--; n == 0 {
 					_ = unix.Kill(pid, unix.SIGKILL)

@@ -75,8 +75,8 @@ func TestAddressesOfBuckets(t *testing.T) {
 	serveAllHosts(t, func(w http.ResponseWriter, r *http.Request) { serveObject(w, r, r.Host+r.URL.Path) })
 	t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sig=1")
 	for url, want := range map[string]string{
-		"s3://logs?region=eu-west-1":             "logs.s3.dualstack.eu-west-1.amazonaws.com/a",
-		"s3://with.dots":                         "s3.dualstack.us-east-1.amazonaws.com/with.dots/a",
+		"s3://logs?region=eu-west-1":             "logs.s3.eu-west-1.amazonaws.com/a",
+		"s3://with.dots":                         "s3.us-east-1.amazonaws.com/with.dots/a",
 		"s3://logs?endpoint=https://own.example": "own.example/logs/a",
 		"az://logs?account=firm":                 "firm.blob.core.windows.net/logs/a",
 	} {

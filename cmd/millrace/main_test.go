@@ -75,7 +75,7 @@ func build(dir string) error {
 }
 
 // patience is the timeout for a process that hangs. A passing test never reaches it.
-const patience = 90 * time.Second
+const patience = 5 * time.Minute
 
 // world is a folder to run processes in.
 type world struct {

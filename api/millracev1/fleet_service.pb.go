@@ -261,7 +261,9 @@ type Worker struct {
 	// How often the worker's process has crashed, and was restarted by its supervisor.
 	Crashes uint32 `protobuf:"varint,22,opt,name=crashes,proto3" json:"crashes,omitempty"`
 	// The number of the worker's GPUs.
-	Gpus          uint32 `protobuf:"varint,23,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	Gpus uint32 `protobuf:"varint,23,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	// The end of the worker's allocation; absent if it has none.
+	Until         *timestamppb.Timestamp `protobuf:"bytes,24,opt,name=until,proto3" json:"until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -443,18 +445,320 @@ func (x *Worker) GetGpus() uint32 {
 	return 0
 }
 
+func (x *Worker) GetUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Until
+	}
+	return nil
+}
+
+// WorkerKind describes workers that could be started.
+type WorkerKind struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Their labels.
+	Labels map[string]string `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The slots of each. 0 means as many as the attached workers of this kind have.
+	Slots uint32 `protobuf:"varint,2,opt,name=slots,proto3" json:"slots,omitempty"`
+	// The GPUs of each. If it is absent, they have as many as the attached workers of this kind.
+	Gpus          *uint32 `protobuf:"varint,3,opt,name=gpus,proto3,oneof" json:"gpus,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkerKind) Reset() {
+	*x = WorkerKind{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkerKind) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkerKind) ProtoMessage() {}
+
+func (x *WorkerKind) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkerKind.ProtoReflect.Descriptor instead.
+func (*WorkerKind) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *WorkerKind) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
+func (x *WorkerKind) GetSlots() uint32 {
+	if x != nil {
+		return x.Slots
+	}
+	return 0
+}
+
+func (x *WorkerKind) GetGpus() uint32 {
+	if x != nil && x.Gpus != nil {
+		return *x.Gpus
+	}
+	return 0
+}
+
+// Pool is the state of a loop that starts workers of one kind. They have the label pool=NAME.
+type Pool struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The pool's name, unique in the cluster.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// How it starts workers: ssh, slurm, kubernetes or script.
+	Launcher string `protobuf:"bytes,2,opt,name=launcher,proto3" json:"launcher,omitempty"`
+	// Its workers.
+	Kind *WorkerKind `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The number of workers that it keeps without any job.
+	Min uint32 `protobuf:"varint,4,opt,name=min,proto3" json:"min,omitempty"`
+	// The most workers that it starts.
+	Max uint32 `protobuf:"varint,5,opt,name=max,proto3" json:"max,omitempty"`
+	// The workers that it has asked for, and that have not attached yet.
+	Pending uint32 `protobuf:"varint,6,opt,name=pending,proto3" json:"pending,omitempty"`
+	// Why workers don't start: the queue's reason, or a failed worker's last line; at most 1,000
+	// bytes. It may be empty.
+	Reason string `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The number of its attached workers. The coordinator sets it.
+	Attached uint32 `protobuf:"varint,8,opt,name=attached,proto3" json:"attached,omitempty"`
+	// The number of workers that it should have, from min to max. The coordinator sets it.
+	Wanted        uint32 `protobuf:"varint,9,opt,name=wanted,proto3" json:"wanted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Pool) Reset() {
+	*x = Pool{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Pool) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Pool) ProtoMessage() {}
+
+func (x *Pool) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Pool.ProtoReflect.Descriptor instead.
+func (*Pool) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Pool) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Pool) GetLauncher() string {
+	if x != nil {
+		return x.Launcher
+	}
+	return ""
+}
+
+func (x *Pool) GetKind() *WorkerKind {
+	if x != nil {
+		return x.Kind
+	}
+	return nil
+}
+
+func (x *Pool) GetMin() uint32 {
+	if x != nil {
+		return x.Min
+	}
+	return 0
+}
+
+func (x *Pool) GetMax() uint32 {
+	if x != nil {
+		return x.Max
+	}
+	return 0
+}
+
+func (x *Pool) GetPending() uint32 {
+	if x != nil {
+		return x.Pending
+	}
+	return 0
+}
+
+func (x *Pool) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Pool) GetAttached() uint32 {
+	if x != nil {
+		return x.Attached
+	}
+	return 0
+}
+
+func (x *Pool) GetWanted() uint32 {
+	if x != nil {
+		return x.Wanted
+	}
+	return 0
+}
+
+// ReportPoolRequest has a pool's state.
+type ReportPoolRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The state.
+	Pool *Pool `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
+	// The pool ends, and the leader forgets it.
+	Ends          bool `protobuf:"varint,2,opt,name=ends,proto3" json:"ends,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportPoolRequest) Reset() {
+	*x = ReportPoolRequest{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportPoolRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportPoolRequest) ProtoMessage() {}
+
+func (x *ReportPoolRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportPoolRequest.ProtoReflect.Descriptor instead.
+func (*ReportPoolRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ReportPoolRequest) GetPool() *Pool {
+	if x != nil {
+		return x.Pool
+	}
+	return nil
+}
+
+func (x *ReportPoolRequest) GetEnds() bool {
+	if x != nil {
+		return x.Ends
+	}
+	return false
+}
+
+// ReportPoolResponse answers ReportPool.
+type ReportPoolResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// See Pool.wanted. It includes the pool's workers that can get no batches, such as cordoned ones.
+	Wanted uint32 `protobuf:"varint,1,opt,name=wanted,proto3" json:"wanted,omitempty"`
+	// The names of the pool's attached workers.
+	Workers       []string `protobuf:"bytes,2,rep,name=workers,proto3" json:"workers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportPoolResponse) Reset() {
+	*x = ReportPoolResponse{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportPoolResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportPoolResponse) ProtoMessage() {}
+
+func (x *ReportPoolResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportPoolResponse.ProtoReflect.Descriptor instead.
+func (*ReportPoolResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ReportPoolResponse) GetWanted() uint32 {
+	if x != nil {
+		return x.Wanted
+	}
+	return 0
+}
+
+func (x *ReportPoolResponse) GetWorkers() []string {
+	if x != nil {
+		return x.Workers
+	}
+	return nil
+}
+
 // ListWorkersRequest asks for all workers.
 type ListWorkersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// See GetJobRequest.allow_stale.
-	AllowStale    bool `protobuf:"varint,1,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	AllowStale bool `protobuf:"varint,1,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	// The kind of workers for which wanted_slots and wanted_workers are counted.
+	Kind          *WorkerKind `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListWorkersRequest) Reset() {
 	*x = ListWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[1]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -466,7 +770,7 @@ func (x *ListWorkersRequest) String() string {
 func (*ListWorkersRequest) ProtoMessage() {}
 
 func (x *ListWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[1]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -479,7 +783,7 @@ func (x *ListWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{1}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ListWorkersRequest) GetAllowStale() bool {
@@ -489,22 +793,31 @@ func (x *ListWorkersRequest) GetAllowStale() bool {
 	return false
 }
 
+func (x *ListWorkersRequest) GetKind() *WorkerKind {
+	if x != nil {
+		return x.Kind
+	}
+	return nil
+}
+
 // ListWorkersResponse answers ListWorkers.
 type ListWorkersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The workers, sorted by name.
 	Workers []*Worker `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
-	// The slots that the cluster needs to finish all jobs by their finish_by, for autoscaling.
+	// The slots that the batches which could run now would use, for autoscaling.
 	WantedSlots uint32 `protobuf:"varint,2,opt,name=wanted_slots,json=wantedSlots,proto3" json:"wanted_slots,omitempty"`
-	// wanted_slots as a number of workers, assuming the size of the attached ones.
+	// wanted_slots as a number of workers.
 	WantedWorkers uint32 `protobuf:"varint,3,opt,name=wanted_workers,json=wantedWorkers,proto3" json:"wanted_workers,omitempty"`
+	// The pools, sorted by name.
+	Pools         []*Pool `protobuf:"bytes,4,rep,name=pools,proto3" json:"pools,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListWorkersResponse) Reset() {
 	*x = ListWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -516,7 +829,7 @@ func (x *ListWorkersResponse) String() string {
 func (*ListWorkersResponse) ProtoMessage() {}
 
 func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -529,7 +842,7 @@ func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ListWorkersResponse) GetWorkers() []*Worker {
@@ -553,6 +866,13 @@ func (x *ListWorkersResponse) GetWantedWorkers() uint32 {
 	return 0
 }
 
+func (x *ListWorkersResponse) GetPools() []*Pool {
+	if x != nil {
+		return x.Pools
+	}
+	return nil
+}
+
 // WorkerSelector selects the named workers, plus the workers that have all the labels. An empty
 // selector selects none.
 type WorkerSelector struct {
@@ -567,7 +887,7 @@ type WorkerSelector struct {
 
 func (x *WorkerSelector) Reset() {
 	*x = WorkerSelector{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +899,7 @@ func (x *WorkerSelector) String() string {
 func (*WorkerSelector) ProtoMessage() {}
 
 func (x *WorkerSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +912,7 @@ func (x *WorkerSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerSelector.ProtoReflect.Descriptor instead.
 func (*WorkerSelector) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *WorkerSelector) GetNames() []string {
@@ -622,7 +942,7 @@ type DrainWorkersRequest struct {
 
 func (x *DrainWorkersRequest) Reset() {
 	*x = DrainWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -634,7 +954,7 @@ func (x *DrainWorkersRequest) String() string {
 func (*DrainWorkersRequest) ProtoMessage() {}
 
 func (x *DrainWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -647,7 +967,7 @@ func (x *DrainWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainWorkersRequest.ProtoReflect.Descriptor instead.
 func (*DrainWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DrainWorkersRequest) GetWorkers() *WorkerSelector {
@@ -675,7 +995,7 @@ type DrainWorkersResponse struct {
 
 func (x *DrainWorkersResponse) Reset() {
 	*x = DrainWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -687,7 +1007,7 @@ func (x *DrainWorkersResponse) String() string {
 func (*DrainWorkersResponse) ProtoMessage() {}
 
 func (x *DrainWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -700,7 +1020,7 @@ func (x *DrainWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainWorkersResponse.ProtoReflect.Descriptor instead.
 func (*DrainWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DrainWorkersResponse) GetWorkers() []*Worker {
@@ -721,7 +1041,7 @@ type CordonWorkersRequest struct {
 
 func (x *CordonWorkersRequest) Reset() {
 	*x = CordonWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -733,7 +1053,7 @@ func (x *CordonWorkersRequest) String() string {
 func (*CordonWorkersRequest) ProtoMessage() {}
 
 func (x *CordonWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -746,7 +1066,7 @@ func (x *CordonWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonWorkersRequest.ProtoReflect.Descriptor instead.
 func (*CordonWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CordonWorkersRequest) GetWorkers() *WorkerSelector {
@@ -767,7 +1087,7 @@ type CordonWorkersResponse struct {
 
 func (x *CordonWorkersResponse) Reset() {
 	*x = CordonWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -779,7 +1099,7 @@ func (x *CordonWorkersResponse) String() string {
 func (*CordonWorkersResponse) ProtoMessage() {}
 
 func (x *CordonWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -792,7 +1112,7 @@ func (x *CordonWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonWorkersResponse.ProtoReflect.Descriptor instead.
 func (*CordonWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CordonWorkersResponse) GetWorkers() []*Worker {
@@ -813,7 +1133,7 @@ type UncordonWorkersRequest struct {
 
 func (x *UncordonWorkersRequest) Reset() {
 	*x = UncordonWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -825,7 +1145,7 @@ func (x *UncordonWorkersRequest) String() string {
 func (*UncordonWorkersRequest) ProtoMessage() {}
 
 func (x *UncordonWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -838,7 +1158,7 @@ func (x *UncordonWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncordonWorkersRequest.ProtoReflect.Descriptor instead.
 func (*UncordonWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *UncordonWorkersRequest) GetWorkers() *WorkerSelector {
@@ -859,7 +1179,7 @@ type UncordonWorkersResponse struct {
 
 func (x *UncordonWorkersResponse) Reset() {
 	*x = UncordonWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -871,7 +1191,7 @@ func (x *UncordonWorkersResponse) String() string {
 func (*UncordonWorkersResponse) ProtoMessage() {}
 
 func (x *UncordonWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -884,7 +1204,7 @@ func (x *UncordonWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncordonWorkersResponse.ProtoReflect.Descriptor instead.
 func (*UncordonWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *UncordonWorkersResponse) GetWorkers() []*Worker {
@@ -908,7 +1228,7 @@ type DrainCoordinatorRequest struct {
 
 func (x *DrainCoordinatorRequest) Reset() {
 	*x = DrainCoordinatorRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -920,7 +1240,7 @@ func (x *DrainCoordinatorRequest) String() string {
 func (*DrainCoordinatorRequest) ProtoMessage() {}
 
 func (x *DrainCoordinatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -933,7 +1253,7 @@ func (x *DrainCoordinatorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainCoordinatorRequest.ProtoReflect.Descriptor instead.
 func (*DrainCoordinatorRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DrainCoordinatorRequest) GetAddress() string {
@@ -963,7 +1283,7 @@ type DrainCoordinatorResponse struct {
 
 func (x *DrainCoordinatorResponse) Reset() {
 	*x = DrainCoordinatorResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -975,7 +1295,7 @@ func (x *DrainCoordinatorResponse) String() string {
 func (*DrainCoordinatorResponse) ProtoMessage() {}
 
 func (x *DrainCoordinatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -988,7 +1308,7 @@ func (x *DrainCoordinatorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainCoordinatorResponse.ProtoReflect.Descriptor instead.
 func (*DrainCoordinatorResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DrainCoordinatorResponse) GetEnds() string {
@@ -1016,7 +1336,7 @@ type DescribeCoordinatorRequest struct {
 
 func (x *DescribeCoordinatorRequest) Reset() {
 	*x = DescribeCoordinatorRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1028,7 +1348,7 @@ func (x *DescribeCoordinatorRequest) String() string {
 func (*DescribeCoordinatorRequest) ProtoMessage() {}
 
 func (x *DescribeCoordinatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1041,7 +1361,7 @@ func (x *DescribeCoordinatorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeCoordinatorRequest.ProtoReflect.Descriptor instead.
 func (*DescribeCoordinatorRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DescribeCoordinatorRequest) GetLeader() bool {
@@ -1074,7 +1394,7 @@ type DescribeCoordinatorResponse struct {
 
 func (x *DescribeCoordinatorResponse) Reset() {
 	*x = DescribeCoordinatorResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1086,7 +1406,7 @@ func (x *DescribeCoordinatorResponse) String() string {
 func (*DescribeCoordinatorResponse) ProtoMessage() {}
 
 func (x *DescribeCoordinatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1099,7 +1419,7 @@ func (x *DescribeCoordinatorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeCoordinatorResponse.ProtoReflect.Descriptor instead.
 func (*DescribeCoordinatorResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DescribeCoordinatorResponse) GetLeads() bool {
@@ -1165,7 +1485,7 @@ type BanRequest struct {
 
 func (x *BanRequest) Reset() {
 	*x = BanRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1177,7 +1497,7 @@ func (x *BanRequest) String() string {
 func (*BanRequest) ProtoMessage() {}
 
 func (x *BanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1190,7 +1510,7 @@ func (x *BanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanRequest.ProtoReflect.Descriptor instead.
 func (*BanRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BanRequest) GetName() string {
@@ -1218,7 +1538,7 @@ type BanResponse struct {
 
 func (x *BanResponse) Reset() {
 	*x = BanResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1230,7 +1550,7 @@ func (x *BanResponse) String() string {
 func (*BanResponse) ProtoMessage() {}
 
 func (x *BanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1243,7 +1563,7 @@ func (x *BanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanResponse.ProtoReflect.Descriptor instead.
 func (*BanResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BanResponse) GetClosed() uint32 {
@@ -1262,7 +1582,7 @@ type ListBansRequest struct {
 
 func (x *ListBansRequest) Reset() {
 	*x = ListBansRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1274,7 +1594,7 @@ func (x *ListBansRequest) String() string {
 func (*ListBansRequest) ProtoMessage() {}
 
 func (x *ListBansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1287,7 +1607,7 @@ func (x *ListBansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBansRequest.ProtoReflect.Descriptor instead.
 func (*ListBansRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{20}
 }
 
 // ListBansResponse answers ListBans.
@@ -1301,7 +1621,7 @@ type ListBansResponse struct {
 
 func (x *ListBansResponse) Reset() {
 	*x = ListBansResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1633,7 @@ func (x *ListBansResponse) String() string {
 func (*ListBansResponse) ProtoMessage() {}
 
 func (x *ListBansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1646,7 @@ func (x *ListBansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBansResponse.ProtoReflect.Descriptor instead.
 func (*ListBansResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListBansResponse) GetNames() []string {
@@ -1340,7 +1660,7 @@ var File_millrace_v1_fleet_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa1\x06\n" +
+	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xd3\x06\n" +
 	"\x06Worker\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x18.millrace.v1.WorkerStateR\x05state\x12\x16\n" +
@@ -1366,17 +1686,45 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x04done\x18\x14 \x01(\x03R\x04done\x12\x16\n" +
 	"\x06failed\x18\x15 \x01(\x03R\x06failed\x12\x18\n" +
 	"\acrashes\x18\x16 \x01(\rR\acrashes\x12\x12\n" +
-	"\x04gpus\x18\x17 \x01(\rR\x04gpus\x1a9\n" +
+	"\x04gpus\x18\x17 \x01(\rR\x04gpus\x120\n" +
+	"\x05until\x18\x18 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"5\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbc\x01\n" +
+	"\n" +
+	"WorkerKind\x12;\n" +
+	"\x06labels\x18\x01 \x03(\v2#.millrace.v1.WorkerKind.LabelsEntryR\x06labels\x12\x14\n" +
+	"\x05slots\x18\x02 \x01(\rR\x05slots\x12\x17\n" +
+	"\x04gpus\x18\x03 \x01(\rH\x00R\x04gpus\x88\x01\x01\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\a\n" +
+	"\x05_gpus\"\xed\x01\n" +
+	"\x04Pool\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\blauncher\x18\x02 \x01(\tR\blauncher\x12+\n" +
+	"\x04kind\x18\x03 \x01(\v2\x17.millrace.v1.WorkerKindR\x04kind\x12\x10\n" +
+	"\x03min\x18\x04 \x01(\rR\x03min\x12\x10\n" +
+	"\x03max\x18\x05 \x01(\rR\x03max\x12\x18\n" +
+	"\apending\x18\x06 \x01(\rR\apending\x12\x16\n" +
+	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
+	"\battached\x18\b \x01(\rR\battached\x12\x16\n" +
+	"\x06wanted\x18\t \x01(\rR\x06wanted\"N\n" +
+	"\x11ReportPoolRequest\x12%\n" +
+	"\x04pool\x18\x01 \x01(\v2\x11.millrace.v1.PoolR\x04pool\x12\x12\n" +
+	"\x04ends\x18\x02 \x01(\bR\x04ends\"F\n" +
+	"\x12ReportPoolResponse\x12\x16\n" +
+	"\x06wanted\x18\x01 \x01(\rR\x06wanted\x12\x18\n" +
+	"\aworkers\x18\x02 \x03(\tR\aworkers\"b\n" +
 	"\x12ListWorkersRequest\x12\x1f\n" +
 	"\vallow_stale\x18\x01 \x01(\bR\n" +
-	"allowStale\"\x8e\x01\n" +
+	"allowStale\x12+\n" +
+	"\x04kind\x18\x02 \x01(\v2\x17.millrace.v1.WorkerKindR\x04kind\"\xb7\x01\n" +
 	"\x13ListWorkersResponse\x12-\n" +
 	"\aworkers\x18\x01 \x03(\v2\x13.millrace.v1.WorkerR\aworkers\x12!\n" +
 	"\fwanted_slots\x18\x02 \x01(\rR\vwantedSlots\x12%\n" +
-	"\x0ewanted_workers\x18\x03 \x01(\rR\rwantedWorkers\"\xa2\x01\n" +
+	"\x0ewanted_workers\x18\x03 \x01(\rR\rwantedWorkers\x12'\n" +
+	"\x05pools\x18\x04 \x03(\v2\x11.millrace.v1.PoolR\x05pools\"\xa2\x01\n" +
 	"\x0eWorkerSelector\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12?\n" +
 	"\x06labels\x18\x02 \x03(\v2'.millrace.v1.WorkerSelector.LabelsEntryR\x06labels\x1a9\n" +
@@ -1440,9 +1788,11 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x14GOSSIP_OPINION_ALIVE\x10\x01\x12\x1a\n" +
 	"\x16GOSSIP_OPINION_SUSPECT\x10\x02\x12\x17\n" +
 	"\x13GOSSIP_OPINION_DEAD\x10\x03\x12\x17\n" +
-	"\x13GOSSIP_OPINION_LEFT\x10\x042\xb9\x05\n" +
+	"\x13GOSSIP_OPINION_LEFT\x10\x042\x88\x06\n" +
 	"\fFleetService\x12P\n" +
-	"\vListWorkers\x12\x1f.millrace.v1.ListWorkersRequest\x1a .millrace.v1.ListWorkersResponse\x12S\n" +
+	"\vListWorkers\x12\x1f.millrace.v1.ListWorkersRequest\x1a .millrace.v1.ListWorkersResponse\x12M\n" +
+	"\n" +
+	"ReportPool\x12\x1e.millrace.v1.ReportPoolRequest\x1a\x1f.millrace.v1.ReportPoolResponse\x12S\n" +
 	"\fDrainWorkers\x12 .millrace.v1.DrainWorkersRequest\x1a!.millrace.v1.DrainWorkersResponse\x12V\n" +
 	"\rCordonWorkers\x12!.millrace.v1.CordonWorkersRequest\x1a\".millrace.v1.CordonWorkersResponse\x12\\\n" +
 	"\x0fUncordonWorkers\x12#.millrace.v1.UncordonWorkersRequest\x1a$.millrace.v1.UncordonWorkersResponse\x12_\n" +
@@ -1464,71 +1814,84 @@ func file_millrace_v1_fleet_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_fleet_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(WorkerState)(0),                    // 0: millrace.v1.WorkerState
 	(SessionOpinion)(0),                 // 1: millrace.v1.SessionOpinion
 	(GossipOpinion)(0),                  // 2: millrace.v1.GossipOpinion
 	(*Worker)(nil),                      // 3: millrace.v1.Worker
-	(*ListWorkersRequest)(nil),          // 4: millrace.v1.ListWorkersRequest
-	(*ListWorkersResponse)(nil),         // 5: millrace.v1.ListWorkersResponse
-	(*WorkerSelector)(nil),              // 6: millrace.v1.WorkerSelector
-	(*DrainWorkersRequest)(nil),         // 7: millrace.v1.DrainWorkersRequest
-	(*DrainWorkersResponse)(nil),        // 8: millrace.v1.DrainWorkersResponse
-	(*CordonWorkersRequest)(nil),        // 9: millrace.v1.CordonWorkersRequest
-	(*CordonWorkersResponse)(nil),       // 10: millrace.v1.CordonWorkersResponse
-	(*UncordonWorkersRequest)(nil),      // 11: millrace.v1.UncordonWorkersRequest
-	(*UncordonWorkersResponse)(nil),     // 12: millrace.v1.UncordonWorkersResponse
-	(*DrainCoordinatorRequest)(nil),     // 13: millrace.v1.DrainCoordinatorRequest
-	(*DrainCoordinatorResponse)(nil),    // 14: millrace.v1.DrainCoordinatorResponse
-	(*DescribeCoordinatorRequest)(nil),  // 15: millrace.v1.DescribeCoordinatorRequest
-	(*DescribeCoordinatorResponse)(nil), // 16: millrace.v1.DescribeCoordinatorResponse
-	(*BanRequest)(nil),                  // 17: millrace.v1.BanRequest
-	(*BanResponse)(nil),                 // 18: millrace.v1.BanResponse
-	(*ListBansRequest)(nil),             // 19: millrace.v1.ListBansRequest
-	(*ListBansResponse)(nil),            // 20: millrace.v1.ListBansResponse
-	nil,                                 // 21: millrace.v1.Worker.LabelsEntry
-	nil,                                 // 22: millrace.v1.WorkerSelector.LabelsEntry
-	(*timestamppb.Timestamp)(nil),       // 23: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),         // 24: google.protobuf.Duration
+	(*WorkerKind)(nil),                  // 4: millrace.v1.WorkerKind
+	(*Pool)(nil),                        // 5: millrace.v1.Pool
+	(*ReportPoolRequest)(nil),           // 6: millrace.v1.ReportPoolRequest
+	(*ReportPoolResponse)(nil),          // 7: millrace.v1.ReportPoolResponse
+	(*ListWorkersRequest)(nil),          // 8: millrace.v1.ListWorkersRequest
+	(*ListWorkersResponse)(nil),         // 9: millrace.v1.ListWorkersResponse
+	(*WorkerSelector)(nil),              // 10: millrace.v1.WorkerSelector
+	(*DrainWorkersRequest)(nil),         // 11: millrace.v1.DrainWorkersRequest
+	(*DrainWorkersResponse)(nil),        // 12: millrace.v1.DrainWorkersResponse
+	(*CordonWorkersRequest)(nil),        // 13: millrace.v1.CordonWorkersRequest
+	(*CordonWorkersResponse)(nil),       // 14: millrace.v1.CordonWorkersResponse
+	(*UncordonWorkersRequest)(nil),      // 15: millrace.v1.UncordonWorkersRequest
+	(*UncordonWorkersResponse)(nil),     // 16: millrace.v1.UncordonWorkersResponse
+	(*DrainCoordinatorRequest)(nil),     // 17: millrace.v1.DrainCoordinatorRequest
+	(*DrainCoordinatorResponse)(nil),    // 18: millrace.v1.DrainCoordinatorResponse
+	(*DescribeCoordinatorRequest)(nil),  // 19: millrace.v1.DescribeCoordinatorRequest
+	(*DescribeCoordinatorResponse)(nil), // 20: millrace.v1.DescribeCoordinatorResponse
+	(*BanRequest)(nil),                  // 21: millrace.v1.BanRequest
+	(*BanResponse)(nil),                 // 22: millrace.v1.BanResponse
+	(*ListBansRequest)(nil),             // 23: millrace.v1.ListBansRequest
+	(*ListBansResponse)(nil),            // 24: millrace.v1.ListBansResponse
+	nil,                                 // 25: millrace.v1.Worker.LabelsEntry
+	nil,                                 // 26: millrace.v1.WorkerKind.LabelsEntry
+	nil,                                 // 27: millrace.v1.WorkerSelector.LabelsEntry
+	(*timestamppb.Timestamp)(nil),       // 28: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),         // 29: google.protobuf.Duration
 }
 var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Worker.state:type_name -> millrace.v1.WorkerState
 	1,  // 1: millrace.v1.Worker.session_opinion:type_name -> millrace.v1.SessionOpinion
 	2,  // 2: millrace.v1.Worker.gossip_opinion:type_name -> millrace.v1.GossipOpinion
-	21, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
-	23, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
-	23, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
-	3,  // 6: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
-	22, // 7: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
-	6,  // 8: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	24, // 9: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
-	3,  // 10: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
-	6,  // 11: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 12: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	6,  // 13: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 14: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	4,  // 15: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
-	7,  // 16: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
-	9,  // 17: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
-	11, // 18: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
-	13, // 19: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
-	15, // 20: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
-	17, // 21: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
-	19, // 22: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
-	5,  // 23: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
-	8,  // 24: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
-	10, // 25: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
-	12, // 26: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
-	14, // 27: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
-	16, // 28: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
-	18, // 29: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
-	20, // 30: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
-	23, // [23:31] is the sub-list for method output_type
-	15, // [15:23] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	25, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
+	28, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
+	28, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
+	28, // 6: millrace.v1.Worker.until:type_name -> google.protobuf.Timestamp
+	26, // 7: millrace.v1.WorkerKind.labels:type_name -> millrace.v1.WorkerKind.LabelsEntry
+	4,  // 8: millrace.v1.Pool.kind:type_name -> millrace.v1.WorkerKind
+	5,  // 9: millrace.v1.ReportPoolRequest.pool:type_name -> millrace.v1.Pool
+	4,  // 10: millrace.v1.ListWorkersRequest.kind:type_name -> millrace.v1.WorkerKind
+	3,  // 11: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
+	5,  // 12: millrace.v1.ListWorkersResponse.pools:type_name -> millrace.v1.Pool
+	27, // 13: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
+	10, // 14: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	29, // 15: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
+	3,  // 16: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
+	10, // 17: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 18: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	10, // 19: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 20: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	8,  // 21: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
+	6,  // 22: millrace.v1.FleetService.ReportPool:input_type -> millrace.v1.ReportPoolRequest
+	11, // 23: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
+	13, // 24: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
+	15, // 25: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
+	17, // 26: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
+	19, // 27: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
+	21, // 28: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
+	23, // 29: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
+	9,  // 30: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
+	7,  // 31: millrace.v1.FleetService.ReportPool:output_type -> millrace.v1.ReportPoolResponse
+	12, // 32: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
+	14, // 33: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
+	16, // 34: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
+	18, // 35: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
+	20, // 36: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
+	22, // 37: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
+	24, // 38: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
+	30, // [30:39] is the sub-list for method output_type
+	21, // [21:30] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_fleet_service_proto_init() }
@@ -1536,13 +1899,14 @@ func file_millrace_v1_fleet_service_proto_init() {
 	if File_millrace_v1_fleet_service_proto != nil {
 		return
 	}
+	file_millrace_v1_fleet_service_proto_msgTypes[1].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_fleet_service_proto_rawDesc), len(file_millrace_v1_fleet_service_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   20,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -22,6 +22,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	FleetService_ListWorkers_FullMethodName         = "/millrace.v1.FleetService/ListWorkers"
+	FleetService_ReportPool_FullMethodName          = "/millrace.v1.FleetService/ReportPool"
 	FleetService_DrainWorkers_FullMethodName        = "/millrace.v1.FleetService/DrainWorkers"
 	FleetService_CordonWorkers_FullMethodName       = "/millrace.v1.FleetService/CordonWorkers"
 	FleetService_UncordonWorkers_FullMethodName     = "/millrace.v1.FleetService/UncordonWorkers"
@@ -39,6 +40,9 @@ const (
 type FleetServiceClient interface {
 	// ListWorkers returns all workers that the coordinator or gossip knows.
 	ListWorkers(ctx context.Context, in *ListWorkersRequest, opts ...grpc.CallOption) (*ListWorkersResponse, error)
+	// ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
+	// should have. The leader keeps a report only in memory, and forgets it unless it is repeated.
+	ReportPool(ctx context.Context, in *ReportPoolRequest, opts ...grpc.CallOption) (*ReportPoolResponse, error)
 	// DrainWorkers makes workers finish their running leases, return their waiting ones, and exit.
 	DrainWorkers(ctx context.Context, in *DrainWorkersRequest, opts ...grpc.CallOption) (*DrainWorkersResponse, error)
 	// CordonWorkers stops new leases for workers until they are uncordoned. The cordon also applies
@@ -72,6 +76,16 @@ func (c *fleetServiceClient) ListWorkers(ctx context.Context, in *ListWorkersReq
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListWorkersResponse)
 	err := c.cc.Invoke(ctx, FleetService_ListWorkers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fleetServiceClient) ReportPool(ctx context.Context, in *ReportPoolRequest, opts ...grpc.CallOption) (*ReportPoolResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportPoolResponse)
+	err := c.cc.Invoke(ctx, FleetService_ReportPool_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -156,6 +170,9 @@ func (c *fleetServiceClient) ListBans(ctx context.Context, in *ListBansRequest, 
 type FleetServiceServer interface {
 	// ListWorkers returns all workers that the coordinator or gossip knows.
 	ListWorkers(context.Context, *ListWorkersRequest) (*ListWorkersResponse, error)
+	// ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
+	// should have. The leader keeps a report only in memory, and forgets it unless it is repeated.
+	ReportPool(context.Context, *ReportPoolRequest) (*ReportPoolResponse, error)
 	// DrainWorkers makes workers finish their running leases, return their waiting ones, and exit.
 	DrainWorkers(context.Context, *DrainWorkersRequest) (*DrainWorkersResponse, error)
 	// CordonWorkers stops new leases for workers until they are uncordoned. The cordon also applies
@@ -187,6 +204,9 @@ type UnimplementedFleetServiceServer struct{}
 
 func (UnimplementedFleetServiceServer) ListWorkers(context.Context, *ListWorkersRequest) (*ListWorkersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListWorkers not implemented")
+}
+func (UnimplementedFleetServiceServer) ReportPool(context.Context, *ReportPoolRequest) (*ReportPoolResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportPool not implemented")
 }
 func (UnimplementedFleetServiceServer) DrainWorkers(context.Context, *DrainWorkersRequest) (*DrainWorkersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DrainWorkers not implemented")
@@ -244,6 +264,24 @@ func _FleetService_ListWorkers_Handler(srv interface{}, ctx context.Context, dec
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(FleetServiceServer).ListWorkers(ctx, req.(*ListWorkersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _FleetService_ReportPool_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportPoolRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FleetServiceServer).ReportPool(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FleetService_ReportPool_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FleetServiceServer).ReportPool(ctx, req.(*ReportPoolRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -384,6 +422,10 @@ var FleetService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListWorkers",
 			Handler:    _FleetService_ListWorkers_Handler,
+		},
+		{
+			MethodName: "ReportPool",
+			Handler:    _FleetService_ReportPool_Handler,
 		},
 		{
 			MethodName: "DrainWorkers",

@@ -413,7 +413,10 @@ type Attach struct {
 	// The last crash under this supervisor; absent before the first.
 	Crash *Crash `protobuf:"bytes,17,opt,name=crash,proto3" json:"crash,omitempty"`
 	// The number of the worker's GPUs; at most 64.
-	Gpus          uint32 `protobuf:"varint,18,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	Gpus uint32 `protobuf:"varint,18,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	// The time until the worker must stop its batches, because its allocation ends; absent if it has
+	// no end. The worker gets no batch that usually takes longer than what remains.
+	TimeLeft      *durationpb.Duration `protobuf:"bytes,19,opt,name=time_left,json=timeLeft,proto3" json:"time_left,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -572,6 +575,13 @@ func (x *Attach) GetGpus() uint32 {
 		return x.Gpus
 	}
 	return 0
+}
+
+func (x *Attach) GetTimeLeft() *durationpb.Duration {
+	if x != nil {
+		return x.TimeLeft
+	}
+	return nil
 }
 
 // Crash describes how a worker's previous process ended.
@@ -3046,7 +3056,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\apermits\x18\b \x03(\v2\x14.millrace.v1.PermitsR\apermits\"1\n" +
 	"\aPermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
-	"\x05calls\x18\x02 \x01(\rR\x05calls\"\x96\x05\n" +
+	"\x05calls\x18\x02 \x01(\rR\x05calls\"\xce\x05\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -3071,7 +3081,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"supervisor\x18\x10 \x01(\x06R\n" +
 	"supervisor\x12(\n" +
 	"\x05crash\x18\x11 \x01(\v2\x12.millrace.v1.CrashR\x05crash\x12\x12\n" +
-	"\x04gpus\x18\x12 \x01(\rR\x04gpus\x1a9\n" +
+	"\x04gpus\x18\x12 \x01(\rR\x04gpus\x126\n" +
+	"\ttime_left\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\btimeLeft\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"U\n" +
@@ -3388,72 +3399,73 @@ var file_millrace_v1_session_proto_depIdxs = []int32{
 	8,  // 6: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
 	12, // 7: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
 	5,  // 8: millrace.v1.Attach.crash:type_name -> millrace.v1.Crash
-	6,  // 9: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
-	1,  // 10: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 11: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	31, // 12: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
-	11, // 13: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
-	6,  // 14: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
-	6,  // 15: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
-	1,  // 16: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 17: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
-	0,  // 18: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	19, // 19: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
-	18, // 20: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	14, // 21: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	31, // 22: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	32, // 23: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
-	19, // 24: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
-	13, // 25: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
-	31, // 26: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	31, // 27: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	14, // 28: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
-	16, // 29: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	15, // 30: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	14, // 31: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	7,  // 32: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	30, // 33: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	33, // 34: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
-	21, // 35: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
-	22, // 36: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	24, // 37: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	27, // 38: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	28, // 39: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	31, // 40: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	3,  // 41: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
-	7,  // 42: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	31, // 43: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	31, // 44: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	6,  // 45: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
-	6,  // 46: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	34, // 47: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	35, // 48: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	32, // 49: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	36, // 50: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	15, // 51: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	37, // 52: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
-	23, // 53: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
-	6,  // 54: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 55: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 56: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	26, // 57: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	19, // 58: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	31, // 59: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	14, // 60: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	25, // 61: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
-	23, // 62: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
-	31, // 63: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	19, // 64: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
-	38, // 65: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	6,  // 66: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	6,  // 67: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 68: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	20, // 69: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	69, // [69:70] is the sub-list for method output_type
-	68, // [68:69] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	31, // 9: millrace.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	6,  // 10: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
+	1,  // 11: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 12: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
+	31, // 13: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	11, // 14: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
+	6,  // 15: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
+	6,  // 16: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
+	1,  // 17: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 18: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
+	0,  // 19: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	19, // 20: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
+	18, // 21: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	14, // 22: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	31, // 23: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	32, // 24: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	19, // 25: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
+	13, // 26: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
+	31, // 27: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	31, // 28: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	14, // 29: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
+	16, // 30: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	15, // 31: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	14, // 32: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	7,  // 33: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	30, // 34: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	33, // 35: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	21, // 36: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
+	22, // 37: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
+	24, // 38: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	27, // 39: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	28, // 40: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	31, // 41: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	3,  // 42: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
+	7,  // 43: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	31, // 44: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	31, // 45: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	6,  // 46: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
+	6,  // 47: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
+	34, // 48: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	35, // 49: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	32, // 50: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	36, // 51: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	15, // 52: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	37, // 53: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	23, // 54: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
+	6,  // 55: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 56: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 57: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	26, // 58: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	19, // 59: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	31, // 60: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	14, // 61: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	25, // 62: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	23, // 63: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
+	31, // 64: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	19, // 65: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	38, // 66: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	6,  // 67: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	6,  // 68: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 69: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	20, // 70: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	70, // [70:71] is the sub-list for method output_type
+	69, // [69:70] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }

@@ -1,0 +1,53 @@
+// Package pool keeps as many workers running as a coordinator wants. It decides when a worker is started
+// or cancelled, and how long to pause after a failed start. It never stops a worker that runs: an idle one
+// leaves by itself. A Launcher knows where the machines come from.
+package pool
+
+import "context"
+
+// Launcher starts the workers of one pool on a cluster manager. The pool makes one call at a time. An error
+// is shown to the cluster's users, so it holds no secret.
+type Launcher interface {
+	// Start asks for a worker, and doesn't wait until it runs.
+	Start(ctx context.Context, w Worker) error
+	// List returns the pool's allocations, oldest first, including those of an earlier process of the same
+	// pool. It may leave out those that have ended.
+	List(ctx context.Context) ([]Allocation, error)
+	// Cancel withdraws a pending allocation. One that has begun to run in the meantime should go on.
+	Cancel(ctx context.Context, a Allocation) error
+}
+
+// TokenPlace is where a pool's workers find their token when they start, such as a file. The pool renews the
+// token there, so that it is valid after any wait in a queue.
+type TokenPlace interface {
+	PutToken(ctx context.Context, token string) error
+}
+
+// Worker is a worker to start.
+type Worker struct {
+	// Name is the pool's name, a hyphen and random letters. It is a valid DNS label.
+	Name string
+	// Args follow `millrace worker`. They include the name, and hold no secret. The launcher adds --token.
+	Args []string
+}
+
+// Allocation is a cluster manager's job for one worker.
+type Allocation struct {
+	// ID is the cluster manager's name for it.
+	ID string
+	// Worker is the worker's name.
+	Worker string
+	State  State
+	// Reason says why a pending allocation waits. For an ended one, it is the worker's last line. It may be empty.
+	Reason string
+}
+
+// State is the phase of an allocation.
+type State int
+
+// The states of an allocation.
+const (
+	Pending State = iota // it waits for a machine
+	Running              // its worker may not have attached yet
+	Ended
+)

@@ -26,9 +26,24 @@ func (c *Client) Workers(ctx context.Context) ([]*pb.Worker, error) {
 	return response.GetWorkers(), err
 }
 
-// Fleet returns the workers, and the number of workers needed to finish all jobs in time.
+// Fleet returns the workers, the pools, and the number of workers that the jobs could use.
 func (c *Client) Fleet(ctx context.Context) (*pb.ListWorkersResponse, error) {
-	response, err := c.fleet.ListWorkers(ctx, &pb.ListWorkersRequest{AllowStale: c.stale})
+	return c.FleetFor(ctx, nil)
+}
+
+// FleetFor is Fleet, but counts the wanted workers of one kind.
+func (c *Client) FleetFor(ctx context.Context, kind *pb.WorkerKind) (*pb.ListWorkersResponse, error) {
+	response, err := c.fleet.ListWorkers(ctx, &pb.ListWorkersRequest{AllowStale: c.stale, Kind: kind})
+	return response, clientError(err)
+}
+
+// PoolLabel is the label whose value is the name of a worker's pool.
+const PoolLabel = "pool"
+
+// ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
+// should have. A report lasts for two minutes. The caller must be an operator.
+func (c *Client) ReportPool(ctx context.Context, request *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
+	response, err := c.fleet.ReportPool(ctx, request)
 	return response, clientError(err)
 }
 

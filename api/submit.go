@@ -39,8 +39,8 @@ func As(user string) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.User = user }
 }
 
-// FinishBy sets the job's target completion time. It determines the number of workers that
-// Fleet asks for, and is not a deadline.
+// FinishBy sets the job's target completion time. The job then wants only as many workers as it
+// needs to finish by that time. A late job keeps running.
 func FinishBy(t time.Time) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.FinishBy = timestamppb.New(t) }
 }

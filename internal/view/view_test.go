@@ -84,7 +84,7 @@ func TestJSONOfMessages(t *testing.T) {
   "from": "0",
   "to": "7"
 }
-{"workers":[],"wanted_slots":0,"wanted_workers":0}
+{"workers":[],"wanted_slots":0,"wanted_workers":0,"pools":[]}
 [{"file":"<a>","from":"0","to":"7"}]
 `
 	if err != nil || b.String() != want {

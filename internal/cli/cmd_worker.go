@@ -35,9 +35,9 @@ Jobs can use only the files below --data-root and the programs listed with
 Batches run in a child process. If a job crashes it, or it exceeds --max-memory
 by a third (at least 768 MiB), the worker starts another within a second.
 
-The first Ctrl-C or SIGTERM drains the worker: it takes no new batches, waits up
-to --drain-within for running ones, hands back the rest, and exits. A second
-signal stops it immediately.`
+The first Ctrl-C, SIGTERM or SIGHUP drains the worker: it takes no new batches,
+waits up to --drain-within for running ones, hands back the rest, and exits. A
+second Ctrl-C or SIGTERM stops it immediately.`
 
 const workerExample = `  # Join a coordinator on this machine
   millrace worker --data-root /data
@@ -60,10 +60,11 @@ var workerGroups = []flagGroup{
 	{"Join a cluster", []string{"join", "token", "name", "label", "zone"}},
 	{"Give jobs access", []string{"data-root", "allow-command", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox"}},
 	{"Limit resources", []string{"slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir"}},
+	{"Leave", []string{"idle-exit", "until", "drain-within"}},
 	{"Addresses", []string{"gossip", "advertise", "gossip-profile"}},
 	{"Security", securityFlags},
 	{"Monitoring", monitoringFlags},
-	{"Other flags", []string{"drain-within", "help"}},
+	{"Other flags", []string{"help"}},
 }
 
 func (a *app) workerCommand() *cobra.Command {
@@ -113,6 +114,8 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
 	f.Secret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
 	addMonitoringFlags(f, &c.Watch)
+	f.Duration(&c.IdleExit, "idle-exit", "never", 0, "exit after this long without a batch, or without a coordinator")
+	f.Deadline(&c.Until, "until", "exit by this time (RFC 3339, or from now: 4h), and take no batch that won't fit")
 	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long a drain waits for running batches")
 	return c
 }

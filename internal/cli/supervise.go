@@ -38,6 +38,8 @@ func memoryReserve(maxMemory int64) int64 { return max(maxMemory/3, 768<<20) }
 
 // superviseWorker runs `millrace worker`.
 func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
+	ctx, stop := untilHangup(ctx)
+	defer stop()
 	logger, flush := a.processLogger()
 	defer flush()
 	if err := a.workerConfig(c); err != nil {
@@ -83,6 +85,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 
 // childMain runs the child of `millrace worker`, and returns its exit status.
 func (a *app) childMain(ctx context.Context) int {
+	ctx, _ = untilHangup(ctx) // until the process exits: a late SIGHUP must not look like a crash
 	var s childSettings
 	child, err := supervisor.Join(&s)
 	if err != nil {

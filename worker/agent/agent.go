@@ -31,8 +31,8 @@ import (
 type Agent struct {
 	config  Config
 	log     *slog.Logger
-	machine *session.Machine
-	started time.Time // the machine's time counts from here
+	machine *session.Machine // nil before Run
+	started time.Time        // the machine's time counts from here
 
 	mu      sync.Mutex         // held by post
 	early   []func()           // posted before Run
@@ -94,11 +94,7 @@ func New(config Config) (*Agent, error) {
 	}
 	a := &Agent{
 		config: config, log: config.Logger.With("worker", config.Name),
-		machine: session.New(session.Config{
-			Slots: config.Slots, Session: session.Number(config.Incarnation), Drain: config.DrainWithin,
-		}),
-		started: time.Now(),
-		temp:    folder, store: config.Store, known: map[uint64]*knownJob{},
+		temp: folder, store: config.Store, known: map[uint64]*knownJob{},
 		running: map[session.Fence]*running{}, slots: make(chan *running, config.Slots),
 		totals: newTotals(),
 	}
@@ -134,6 +130,8 @@ func (a *Agent) Run(parent context.Context) error {
 		go a.runSlot()
 	}
 	a.mu.Lock()
+	a.started = time.Now()
+	a.machine = session.New(a.config.session(a.started))
 	a.ctx, a.leave = context.WithCancel(parent)
 	a.wake = time.AfterFunc(0, func() { a.post(func() { a.step(session.Ticked{}) }) })
 	defer a.wake.Stop()
@@ -195,6 +193,7 @@ func (a *Agent) do(effect session.Effect) {
 	case session.Discard:
 		a.discard(e.Outcome)
 	case session.Leave:
+		a.explainLeaving(e.Why)
 		a.leave()
 	case session.GiveUp:
 		a.fault = a.lost.err
@@ -203,5 +202,22 @@ func (a *Agent) do(effect session.Effect) {
 		a.wake.Reset(max(0, e.At.Sub(session.Time(time.Since(a.started)))))
 	default:
 		panic(fmt.Sprintf("agent: unknown effect %T", e))
+	}
+}
+
+// ErrNoCoordinator is in the error of a worker that has never attached when its Config.IdleExit is over.
+var ErrNoCoordinator = errors.New("no coordinator accepted the worker")
+
+func (a *Agent) explainLeaving(why session.Reason) {
+	switch why {
+	case session.Asked:
+	case session.NeverAttached:
+		last := "no answer"
+		if a.lost.err != nil {
+			last = a.lost.err.Message
+		}
+		a.fault = fmt.Errorf("%w within %v (%s)", ErrNoCoordinator, a.config.IdleExit, last)
+	default:
+		a.log.Info("worker leaves: "+string(why), "unacknowledged", a.machine.Unacknowledged())
 	}
 }

@@ -72,6 +72,10 @@ type Config struct {
 	PythonEnvs map[string]string
 	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
 	DrainWithin time.Duration
+	// IdleExit is how long the worker stays without a batch; 0 means forever.
+	IdleExit time.Duration
+	// Until is the time by which the worker has left; the zero time means never.
+	Until time.Time
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry
 	// WarmSQL starts the SQL engine at once, because a query is expected.
@@ -117,6 +121,15 @@ func (c Config) Check() error {
 	}
 	faults = append(faults, session.Config{Slots: c.Slots, Drain: c.DrainWithin}.Check())
 	return errors.Join(faults...)
+}
+
+// session returns the configuration of a machine whose time counts from start.
+func (c Config) session(start time.Time) session.Config {
+	s := session.Config{Slots: c.Slots, Session: session.Number(c.Incarnation), Drain: c.DrainWithin, IdleExit: c.IdleExit}
+	if !c.Until.IsZero() {
+		s.Until = session.Time(max(c.Until.Sub(start), 1))
+	}
+	return s
 }
 
 func (c Config) withDefaults() Config {

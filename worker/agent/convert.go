@@ -79,11 +79,15 @@ func (a *Agent) heartbeat(e session.SendHeartbeat) {
 
 func (a *Agent) encodeAttach(attach *session.Attach) *pb.Attach {
 	c := &a.config
+	var left *durationpb.Duration
+	if attach.TimeLeft > 0 {
+		left = durationpb.New(attach.TimeLeft)
+	}
 	return &pb.Attach{
 		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: api.Protocol, Version: c.Version,
 		Slots: uint32(c.Slots), Gpus: uint32(len(c.GPUs)), MemoryBytes: c.MemoryBytes, Labels: c.Labels, Zone: c.Zone,
 		Processors: a.processors(), DataRoots: c.Roots.All(), Jobs: a.jobs(),
-		ReadsPrivateStore: a.private.readable.Load(),
+		ReadsPrivateStore: a.private.readable.Load(), TimeLeft: left,
 		Leases: mapped(attach.Leases, func(held session.Held) *pb.HeldLease {
 			lease := held.Lease.Work.(*running).lease
 			return &pb.HeldLease{

@@ -6,11 +6,13 @@ import (
 	"net"
 	"strconv"
 	"strings"
+	"time"
 	"unicode"
 	"unicode/utf8"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/session"
 )
 
 // Limits of the configuration, in bytes.
@@ -55,6 +57,8 @@ func (c Config) check() error {
 		"%d bytes of memory for batches: a worker needs at least %d (--max-memory)", c.MemoryBytes, minMemory)
 	require(c.TempBytes <= 0 || c.TempBytes >= minTemp,
 		"%d bytes for temporary files: a worker needs at least %d (--temp-bytes)", c.TempBytes, minTemp)
+	require(c.Until.IsZero() || time.Until(c.Until) > session.DrainBefore,
+		"the worker must end at %s, which leaves no time for a batch: it needs more than %v (--until)", c.Until.Format(time.RFC3339), session.DrainBefore)
 	return errors.Join(append(faults, c.Watch.Check(c.TLS.Set(), c.Insecure))...)
 }
 

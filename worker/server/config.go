@@ -83,6 +83,10 @@ type Config struct {
 	Version string
 	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
 	DrainWithin time.Duration
+	// IdleExit is how long the worker stays without a batch; 0 means forever.
+	IdleExit time.Duration
+	// Until is the time by which the worker has left; the zero time means never.
+	Until time.Time
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry `json:"-"`
 	// OpenStore opens a store by its address. If it is nil, all store access goes through the

@@ -5,6 +5,7 @@ import "time"
 // drain is the state of a graceful shutdown.
 type drain struct {
 	on       bool
+	why      Reason
 	killed   bool   // the leases that still ran at the deadline were killed
 	deadline Time   // the end of the grace period
 	beat     uint64 // the heartbeat whose answer proves that no grant is in flight

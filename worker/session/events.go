@@ -104,7 +104,7 @@ type Kill struct {
 type Discard struct{ Outcome Outcome }
 
 // Leave closes the link and ends the worker, after a drain.
-type Leave struct{}
+type Leave struct{ Why Reason }
 
 // GiveUp closes the link, stops the running leases and ends the worker, because the coordinator
 // refuses it.

@@ -127,7 +127,7 @@ func (m *Machine) opened(n Number) {
 	}
 	l.phase = attaching
 	l.beats = append(l.beats, beat{0, m.now, m.credit.count})
-	a := &Attach{Session: n}
+	a := &Attach{Session: n, TimeLeft: m.timeLeft()}
 	for _, e := range m.leases.all() {
 		a.Leases = append(a.Leases, Held{e.lease, e.phase != waiting})
 	}
@@ -165,6 +165,9 @@ func (m *Machine) received(e Received) {
 // All outcomes are sent, because the coordinator may still accept them.
 func (m *Machine) confirmed(a *Attached) {
 	l := &m.link
+	if l.lease == 0 {
+		m.idleSince = m.now
+	}
 	l.phase, l.term, l.refusedSince, l.redirected = attached, a.Term, 0, false
 	l.lease, l.heartbeat = a.Lease, max(min(a.Heartbeat, a.Lease/3), time.Millisecond)
 	l.nextBeat = m.now.Add(l.heartbeat)

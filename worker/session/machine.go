@@ -11,6 +11,8 @@ type Machine struct {
 	link   link
 	drain  drain
 
+	idleSince Time // when a lease last ran, or else the first attach, or else 0
+
 	message   Message // this step's message to the coordinator
 	effects   []Effect
 	announced Time // the last WakeAt
@@ -41,9 +43,12 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Effect {
 	m.now, m.seed = max(m.now, at), seed
 	m.message, m.effects = Message{}, nil
 	m.expireLink() // first, so that no event sees an expired lease as live
+	m.expireUntil()
 	m.expireDrain()
+	m.noteWork()
 	m.take(e)
 	m.startWaiting()
+	m.expireIdle()
 	m.topUp()
 	m.flush()
 	m.beat()
@@ -53,7 +58,7 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Effect {
 		m.do(GiveUp{})
 	case m.hasDrained():
 		m.left = true
-		m.do(Leave{})
+		m.do(Leave{m.drain.why})
 	default:
 		m.announce()
 	}
@@ -116,7 +121,7 @@ func (m *Machine) flush() {
 
 // announce emits a WakeAt if the next deadline has changed.
 func (m *Machine) announce() {
-	next := min(m.nextOfLink(), m.nextOfDrain())
+	next := min(m.nextOfLink(), m.nextOfDrain(), m.nextOfExit())
 	if next == never || m.woken && next == m.announced {
 		return
 	}

@@ -19,7 +19,7 @@ func newPlayer(t *testing.T) scripttest.Player {
 	return func(line string) (effects []string) {
 		words := strings.Fields(line)
 		if words[0] == "config" {
-			m = New(Config{Slots: int(number(t, strings.TrimPrefix(words[1], "slots=")))})
+			m = New(configOf(t, words[1:]))
 			return nil
 		}
 		seconds, err := strconv.ParseFloat(words[0], 64)
@@ -31,6 +31,15 @@ func newPlayer(t *testing.T) scripttest.Player {
 		}
 		return effects
 	}
+}
+
+func configOf(t *testing.T, words []string) Config {
+	n := map[string]int64{}
+	for _, w := range words {
+		name, value, _ := strings.Cut(w, "=")
+		n[name] = number(t, value)
+	}
+	return Config{Slots: int(n["slots"]), IdleExit: time.Duration(n["idle"]) * time.Second, Until: Time(n["until"]) * Time(time.Second)}
 }
 
 // number is 0 for nothing.
@@ -155,7 +164,7 @@ func told(e Effect) string {
 	case Discard:
 		return "discard " + outcomeText(e.Outcome)
 	case Leave:
-		return "leave"
+		return strings.TrimSuffix("leave: "+string(e.Why), ": ")
 	case GiveUp:
 		return "give up"
 	case WakeAt:
@@ -175,6 +184,9 @@ func messageText(m Message) string {
 	var parts []string
 	if a := m.Attach; a != nil {
 		has := []string{"attach"}
+		if a.TimeLeft > 0 {
+			has = append(has, fmt.Sprint(a.TimeLeft, " left"))
+		}
 		for _, h := range a.Leases {
 			state := "waiting"
 			if h.Started {

@@ -1,5 +1,5 @@
 // Package session is the worker's side of leases, as a pure state machine. It decides when leases
-// start, how many more to request, when to report, and when to reconnect. Time and randomness are
+// start, how many more to request, when to report, reconnect and leave. Time and randomness are
 // arguments of Step, and I/O is returned as effects. Running batches, their timeouts and the wire
 // format are the shell's job; they pass through as opaque payloads.
 //
@@ -52,6 +52,10 @@ type Config struct {
 	Slots int
 	// Drain is the default grace period of a drain; 0 means DefaultDrain.
 	Drain time.Duration
+	// IdleExit is how long the worker stays without a batch, counting from time 0; 0 means forever.
+	IdleExit time.Duration
+	// Until is the time by which the worker has left; 0 means never.
+	Until Time
 }
 
 // Check returns all errors in the configuration.

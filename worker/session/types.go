@@ -70,6 +70,8 @@ type Held struct {
 type Attach struct {
 	Session Number
 	Leases  []Held
+	// TimeLeft is how long leases may still run; 0 means no limit.
+	TimeLeft time.Duration
 }
 
 // Message is a message to the coordinator. Its fields are independent.

@@ -91,6 +91,25 @@ func (f Flags) Duration(to *time.Duration, name, defaultText string, minimum tim
 	add(f, to, name, "time", defaultText, usage, Time(minimum), showTime(defaultText))
 }
 
+// Deadline adds a setting for an instant: a time in RFC 3339, or a duration from now. The zero time means never.
+func (f Flags) Deadline(to *time.Time, name, usage string) {
+	add(f, to, name, "time", "never", usage, func(s string) (time.Time, error) {
+		if d, err := api.ParseDuration(s); err == nil {
+			return time.Now().Add(d), nil
+		}
+		t, err := time.Parse(time.RFC3339, s)
+		if err != nil {
+			err = fmt.Errorf("%q is neither a time such as 2030-01-31T18:00:00Z, nor a duration such as 4h", s)
+		}
+		return t, err
+	}, func(t time.Time) string {
+		if t.IsZero() {
+			return ""
+		}
+		return t.Format(time.RFC3339)
+	})
+}
+
 // Time returns a function that parses a duration. The function rejects values below the minimum.
 func Time(minimum time.Duration) func(string) (time.Duration, error) {
 	return func(s string) (time.Duration, error) {

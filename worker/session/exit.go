@@ -1,0 +1,92 @@
+package session
+
+import "time"
+
+// A worker leaves by itself when it is idle, or when its time ends. Both begin a drain, so a grant that
+// crosses the decision is returned before it starts.
+
+const (
+	// DrainBefore is how long before Config.Until the worker drains.
+	DrainBefore = 5 * time.Second
+	// stopBefore is how long before Config.Until the running leases are killed.
+	stopBefore = LeaveAfter + time.Second
+
+	// outcomePatience multiplies Config.IdleExit for a worker that has outcomes, but no coordinator.
+	outcomePatience = 5
+	// runningPatience is the least time that leases run on without a coordinator. Some never end without
+	// one, such as those that wait for permits.
+	runningPatience = time.Hour
+)
+
+// Reason says why a worker leaves.
+type Reason string
+
+// The reasons to leave.
+const (
+	Asked         Reason = "" // by a signal, or by the coordinator
+	Idle          Reason = "it has had no batch for its --idle-exit"
+	Abandoned     Reason = "it has had no coordinator for its --idle-exit"
+	NeverAttached Reason = "it has found no coordinator"
+	TimeIsUp      Reason = "its --until is near"
+)
+
+// noteWork restarts the idle time while a lease runs.
+func (m *Machine) noteWork() {
+	if m.leases.running > 0 {
+		m.idleSince = m.now
+	}
+}
+
+// idleExit returns when and why Config.IdleExit ends the worker, if nothing changes.
+func (m *Machine) idleExit() (Time, Reason) {
+	limit, holds := m.config.IdleExit, len(m.leases.held) > 0
+	patience := outcomePatience * min(limit, time.Duration(never)/outcomePatience)
+	switch {
+	case limit == 0, m.drain.on, holds && m.Attached():
+		return never, Asked
+	case m.Attached():
+		return m.idleSince.Add(limit), Idle
+	case m.link.lease == 0:
+		return m.idleSince.Add(limit), NeverAttached
+	case m.leases.running > 0:
+		return m.link.heard.Add(max(patience, runningPatience)), Abandoned
+	case holds:
+		return max(m.idleSince, m.link.heard).Add(patience), Abandoned
+	}
+	return m.idleSince.Add(limit), Abandoned
+}
+
+func (m *Machine) expireIdle() {
+	if at, why := m.idleExit(); m.now >= at {
+		m.startDrain(time.Nanosecond)
+		m.drain.why = why
+	}
+}
+
+// lastDrainAt returns when Config.Until begins a drain, or shortens one.
+func (m *Machine) lastDrainAt() Time {
+	if m.config.Until == 0 || m.drain.why == TimeIsUp {
+		return never
+	}
+	return m.config.Until.Add(-DrainBefore)
+}
+
+func (m *Machine) expireUntil() {
+	if m.now >= m.lastDrainAt() {
+		m.startDrain(m.timeLeft())
+		m.drain.why = TimeIsUp
+	}
+}
+
+// timeLeft returns how long leases may still run. It is 0 only without Config.Until.
+func (m *Machine) timeLeft() time.Duration {
+	if m.config.Until == 0 {
+		return 0
+	}
+	return max(m.config.Until.Sub(m.now)-stopBefore, time.Nanosecond)
+}
+
+func (m *Machine) nextOfExit() Time {
+	idle, _ := m.idleExit()
+	return min(idle, m.lastDrainAt())
+}

@@ -40,13 +40,16 @@ func memoryReserve(maxMemory int64) int64 { return max(maxMemory/3, 768<<20) }
 func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	ctx, stop := untilHangup(ctx)
 	defer stop()
+	ctx, tunnel, err := a.openTunnel(ctx, c)
+	if err != nil {
+		return failed(err)
+	}
 	logger, flush := a.processLogger()
 	defer flush()
 	if err := a.workerConfig(c); err != nil {
 		return err
 	}
 	c.Logger = logger
-	var err error
 	if c.Token, err = readToken(c.Token); err != nil {
 		return err
 	}
@@ -57,9 +60,11 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	}
 	defer r.Release()
 	c = &r.Config
-	files, err := c.Ports.Files()
-	if err != nil {
-		return failed(err)
+	files := tunnel.files
+	if !c.Tunneled {
+		if files, err = c.Ports.Files(); err != nil {
+			return failed(err)
+		}
 	}
 	if len(c.AllowCommands) > 0 {
 		c.Programs.Group, _ = box.DivideGroup() // the child warns if there is none
@@ -69,7 +74,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		Settings: childSettings{*c, a.command, a.level, a.logFormat, a.json}, Files: files,
 		MemoryBytes: c.MemoryBytes + reserve,
 		MemoryName:  fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
-		Drain:       ctx.Done(), Stop: a.stopNow.Done(), Logger: logger.With("worker", c.Name),
+		Drain:       ctx.Done(), Stop: a.stopNow.Done(), Kill: tunnel.kill, Logger: logger.With("worker", c.Name),
 	})
 	if err != nil {
 		temp.Clean(c.TempDir) // no later child will
@@ -109,7 +114,12 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	c := s.Worker
 	c.Logger, c.Functions, c.OpenStore, c.Supervisor = log.Logger(), a.functions, open.Store, child
 	bucket.SetLogger(c.Logger)
-	if c.Ports, err = gossip.Inherit(child.Files); err != nil {
+	if c.Tunneled {
+		err = joinTunnel(&c, child.Files[0])
+	} else {
+		c.Ports, err = gossip.Inherit(child.Files)
+	}
+	if err != nil {
 		return failed(err)
 	}
 	limitWorkerMemory(c.MemoryBytes)

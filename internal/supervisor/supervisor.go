@@ -27,6 +27,8 @@ type Config struct {
 	MemoryName  string
 	// Drain and Stop are closed to ask the child to exit: gracefully, or at once. No child starts afterwards.
 	Drain, Stop <-chan struct{}
+	// Kill is closed after Stop, to kill a child that is still there. It may be nil.
+	Kill <-chan struct{}
 	// Logger gets a line for each crash.
 	Logger *slog.Logger
 }
@@ -137,7 +139,7 @@ func (c *Config) runChild(b briefing) ending {
 	measure := time.NewTicker(measureEvery)
 	defer measure.Stop()
 	var killed *Crash
-	for drains, stops := c.Drain, c.Stop; ; {
+	for drains, stops, kills := c.Drain, c.Stop, c.Kill; ; {
 		select {
 		case <-drains:
 			drains = nil
@@ -145,6 +147,9 @@ func (c *Config) runChild(b briefing) ending {
 		case <-stops:
 			stops = nil
 			p.send(stop)
+		case <-kills:
+			kills, killed = nil, &Crash{Reason: "was killed because it did not stop"}
+			_ = p.Kill() // it may have just ended
 		case <-measure.C:
 			if killed == nil && memoryOf(p.Pid) > c.MemoryBytes {
 				killed = &Crash{Reason: "was killed because it used more memory than " + c.MemoryName}

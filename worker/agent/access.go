@@ -76,7 +76,7 @@ func onAnotherMachine(p *peer.Peer) bool {
 	to, _ := p.Addr.(*net.TCPAddr)
 	from, _ := p.LocalAddr.(*net.TCPAddr)
 	if to == nil || from == nil {
-		return false
+		return p.Addr.Network() == "ssh"
 	}
 	return !to.IP.IsLoopback() && !to.IP.Equal(from.IP)
 }

@@ -34,7 +34,7 @@ func (c Config) check() error {
 			faults = append(faults, fmt.Errorf(format, args...))
 		}
 	}
-	require(len(c.Join) > 0, "a worker needs --join HOST:PORT, the gossip address of a coordinator or another member of the cluster")
+	require(len(c.Join) > 0 || c.Tunneled, "a worker needs --join HOST:PORT, the gossip address of a coordinator or another member of the cluster")
 	for _, member := range c.Join {
 		host, port, ok := splitAddress(member)
 		require(ok && host != "" && port > 0,

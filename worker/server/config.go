@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"log/slog"
+	"net"
 	"os"
 	"runtime"
 	"strings"
@@ -96,6 +97,9 @@ type Config struct {
 	Resolve gossip.Resolver `json:"-"`
 	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger `json:"-"`
+	// Tunneled means that Tunnel makes all connections to coordinators. The worker has no gossip and no Ports.
+	Tunneled bool
+	Tunnel   func(ctx context.Context, address string) (net.Conn, error) `json:"-"`
 	// Ports are the open gossip ports. Reserve sets them.
 	Ports *gossip.Ports `json:"-"`
 	// Supervisor restarts this process after a crash; nil if there is none.

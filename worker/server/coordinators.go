@@ -2,8 +2,10 @@ package server
 
 import (
 	"cmp"
+	"context"
 	"log/slog"
 	"maps"
+	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -36,8 +38,9 @@ const (
 
 // coordinators tracks the coordinators that gossip knows.
 type coordinators struct {
-	log     *slog.Logger
-	options []grpc.DialOption
+	log      *slog.Logger
+	options  []grpc.DialOption
+	tunneled bool
 
 	mu      sync.Mutex
 	members map[process]gossip.Member
@@ -62,6 +65,14 @@ func newCoordinators(creds credentials.TransportCredentials, log *slog.Logger) *
 		grpc.WithIdleTimeout(0),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(api.MaxMessageBytes), grpc.MaxCallSendMsgSize(api.MaxMessageBytes)),
 	}}
+}
+
+// anyCoordinator is an address that lets the other end of a tunnel choose.
+const anyCoordinator = "ssh"
+
+// useTunnel makes all connections go through a tunnel.
+func (c *coordinators) useTunnel(dial func(context.Context, string) (net.Conn, error)) {
+	c.tunneled, c.options = true, append(c.options, grpc.WithContextDialer(dial))
 }
 
 // dial connects to the first coordinator that answers. It tries address first, if given, and then
@@ -108,6 +119,9 @@ func (c *coordinators) observe(m gossip.Member) (leads bool) {
 // known returns the coordinators' addresses, with the latest leader first. Coordinators that gossip
 // considers dead come last: gossip may be wrong.
 func (c *coordinators) known() []string {
+	if c.tunneled {
+		return []string{anyCoordinator}
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	members := slices.SortedFunc(maps.Values(c.members), func(a, b gossip.Member) int {

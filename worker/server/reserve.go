@@ -25,13 +25,13 @@ func Reserve(ctx context.Context, config Config) (*Reservation, error) {
 	if err == nil {
 		err = config.check()
 	}
-	if err == nil {
+	if err == nil && !config.Tunneled {
 		config, err = config.place(ctx)
 	}
 	if err != nil {
 		s := &Server{config: config}
 		err = errors.Join(api.Errorf(api.Invalid, "%v", errors.Join(err, s.open())), s.roots.Close())
-	} else {
+	} else if !config.Tunneled {
 		err = config.bind(ctx)
 	}
 	r := &Reservation{config, lock}

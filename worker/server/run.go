@@ -31,19 +31,12 @@ func (s *Server) Run(parent context.Context) error {
 	defer stop(nil)
 	background, stopBackground := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopBackground()
-	gossiped := make(chan error, 1)
-	go func() {
-		err := s.gossip.Run(background)
-		stop(fmt.Errorf("gossip has ended: %w", cmp.Or(err, errLeft)))
-		gossiped <- err
-	}()
+	leave := s.runGossip(background, stop)
 	watched := make(chan error, 1)
 	go func() { watched <- s.watched.Run(background, s.agent.Metrics()...) }()
 	go s.maintain(background)
-	s.gossip.Watch(s.follow)
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
 		"slots", s.config.Slots, "tls", s.keeper != nil, "version", s.config.Version)
-	s.config.warnExposed()
 	var probe sync.WaitGroup
 	probe.Go(func() { s.roots.Probe(background, s.warnAboutRoot) })
 	err := s.agent.Run(ctx)
@@ -52,12 +45,33 @@ func (s *Server) Run(parent context.Context) error {
 		faults = append(faults, context.Cause(parent)) // nil if gossip ended; its error is added below
 	}
 	s.config.Logger.Info("worker stops", "worker", s.config.Name, "cause", cmp.Or(errors.Join(faults...), errLeft))
-	if err := s.gossip.Leave(leaveWithin); err != nil { // the failure detector will notice instead
-		s.config.Logger.Info("the worker could not announce that it is leaving", "worker", s.config.Name, "error", err)
-	}
+	faults = append(faults, leave())
 	stopBackground()
 	probe.Wait()
-	return errors.Join(append(faults, withoutCanceled(<-gossiped), <-watched, s.roots.Close())...)
+	return errors.Join(append(faults, <-watched, s.roots.Close())...)
+}
+
+// runGossip runs the worker's gossip, if it has any, until leave is called. It calls stop when gossip ends.
+func (s *Server) runGossip(ctx context.Context, stop context.CancelCauseFunc) (leave func() error) {
+	if s.gossip == nil {
+		return func() error { return nil }
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	gossiped := make(chan error, 1)
+	go func() {
+		err := s.gossip.Run(ctx)
+		stop(fmt.Errorf("gossip has ended: %w", cmp.Or(err, errLeft)))
+		gossiped <- err
+	}()
+	s.gossip.Watch(s.follow)
+	s.config.warnExposed()
+	return func() error {
+		if err := s.gossip.Leave(leaveWithin); err != nil { // the failure detector will notice instead
+			s.config.Logger.Info("the worker could not announce that it is leaving", "worker", s.config.Name, "error", err)
+		}
+		cancel()
+		return withoutCanceled(<-gossiped)
+	}
 }
 
 func (s *Server) warnAboutRoot(root string, err error) {

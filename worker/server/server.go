@@ -33,7 +33,7 @@ type Server struct {
 	network      *network.Rules
 	coordinators *coordinators
 	agent        *agent.Agent
-	gossip       *gossip.Gossip
+	gossip       *gossip.Gossip // nil with a tunnel
 	watched      *telemetry.Server
 }
 
@@ -89,6 +89,9 @@ func (s *Server) secrets() []string {
 // join starts gossip.
 func (s *Server) join(ctx context.Context) (err error) {
 	c := &s.config
+	if c.Tunneled {
+		return nil
+	}
 	s.gossip, err = gossip.Start(ctx, gossip.Config{
 		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker,
 		Bind: c.Gossip, Ports: c.Ports, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
@@ -108,6 +111,9 @@ func (s *Server) makeAgent() (err error) {
 		credentials = s.keeper.ClientCredentials(identity.Coordinator)
 	}
 	s.coordinators = newCoordinators(credentials, c.Logger)
+	if c.Tunneled {
+		s.coordinators.useTunnel(c.Tunnel)
+	}
 	gpus, err := gpu.Find(c.GPUDevices)
 	if err != nil {
 		return err
@@ -139,8 +145,13 @@ func (s *Server) release() error {
 // Name is the worker's name.
 func (s *Server) Name() string { return s.config.Name }
 
-// GossipAddr is the advertised gossip address, as HOST:PORT.
-func (s *Server) GossipAddr() string { return s.gossip.Addr() }
+// GossipAddr is the advertised gossip address, as HOST:PORT; empty with a tunnel.
+func (s *Server) GossipAddr() string {
+	if s.gossip == nil {
+		return ""
+	}
+	return s.gossip.Addr()
+}
 
 // Watched returns the telemetry server.
 func (s *Server) Watched() *telemetry.Server { return s.watched }

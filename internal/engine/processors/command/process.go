@@ -153,6 +153,9 @@ func (p *process) copyOut(out io.Writer) error {
 // gives up on an attempt that doesn't stop. Tests change it.
 var termGrace = 5 * time.Second
 
+// SetGrace sets the time from SIGTERM to SIGKILL for all programs. Call it before the first one starts.
+func SetGrace(grace time.Duration) { termGrace = grace }
+
 // kill sends SIGTERM to the program and its descendants, waits up to termGrace for their end, and then
 // sends SIGKILL. It holds the lock throughout, so that children can clean up after their parent's exit.
 func (p *process) kill() {

@@ -1,0 +1,53 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"syscall"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/pool/ssh"
+	"github.com/millrace/millrace/internal/telemetry"
+	"github.com/millrace/millrace/worker/server"
+)
+
+// workerTunnel is what a supervisor needs of the tunnel of a worker that `run --ssh` or `up ssh` has started.
+type workerTunnel struct {
+	files []*os.File    // for the child
+	kill  chan struct{} // closed when the child has had its time to stop
+}
+
+// openTunnel opens the worker's tunnel, if it has one. The tunnel's end acts like two signals: it cancels both
+// the returned context and a.stopNow.
+func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context, workerTunnel, error) {
+	if !ssh.HasTunnel() {
+		return ctx, workerTunnel{}, nil
+	}
+	tunnel, err := ssh.OpenTunnel()
+	if err != nil {
+		return ctx, workerTunnel{}, fmt.Errorf("connect through ssh: %w", err)
+	}
+	c.Tunneled, c.Token = true, tunnel.Token
+	c.Join, c.TLS, c.Watch = nil, identity.Files{}, telemetry.Addresses{} // the host's config file may be for another cluster
+	ctx, drain := context.WithCancelCause(ctx)
+	stopNow, stop := context.WithCancelCause(a.stopNow)
+	a.stopNow = stopNow
+	kill := make(chan struct{})
+	go func() {
+		<-tunnel.Ended()
+		stop(interrupted{syscall.SIGHUP})
+		drain(interrupted{syscall.SIGHUP})
+		time.AfterFunc(ssh.KillAfter, func() { close(kill) })
+	}()
+	return ctx, workerTunnel{[]*os.File{tunnel.Socket}, kill}, nil
+}
+
+// joinTunnel makes a worker's child use its supervisor's tunnel.
+func joinTunnel(c *server.Config, socket *os.File) (err error) {
+	command.SetGrace(ssh.ProgramGrace)
+	c.Tunnel, err = ssh.Dialer(socket)
+	return err
+}

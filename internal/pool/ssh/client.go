@@ -1,0 +1,218 @@
+package ssh
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/yamux"
+	"golang.org/x/sync/semaphore"
+	"golang.org/x/time/rate"
+)
+
+const (
+	// Logins begin loginEvery apart, after a burst of loginBurst. By default, the sshd of a jump host drops
+	// connections when 10 logins are under way.
+	loginBurst, loginEvery = 8, 50 * time.Millisecond
+	// maxCopies is how many hosts receive the program at once. With a shared home, the others then find it.
+	maxCopies = 4
+	// stepWithin is the timeout for each step of a start.
+	stepWithin = time.Minute
+	// maxNoise limits what a login shell may print, in bytes.
+	maxNoise = 1 << 20
+	// maxConns limits the open connections of one worker, which needs a few.
+	maxConns = 256
+)
+
+// client runs workers through ssh.
+type client struct {
+	Config
+	ssh     string // the command's path
+	program *program
+	logins  *rate.Limiter
+	copies  *semaphore.Weighted
+
+	mu       sync.Mutex
+	reported map[Host]string // the last status
+}
+
+// worker is a worker to run.
+type worker struct {
+	args  []string // they follow Config.Args
+	token string
+	// ready is called before the first connection is served.
+	ready func()
+	// serve takes over a connection, and gets the address that the worker dials. Its context ends with the worker.
+	serve func(ctx context.Context, conn net.Conn, address string)
+}
+
+func newClient(config Config) (*client, error) {
+	c := &client{
+		Config: config, reported: map[Host]string{},
+		logins: rate.NewLimiter(rate.Every(loginEvery), loginBurst), copies: semaphore.NewWeighted(maxCopies),
+	}
+	var err error
+	if c.ssh, err = exec.LookPath("ssh"); err != nil {
+		return nil, fmt.Errorf("%w: install OpenSSH's client", err)
+	}
+	if c.program, err = thisProgram(); err != nil {
+		return nil, fmt.Errorf("read this program, to copy it to the hosts: %w", err)
+	}
+	return c, nil
+}
+
+func (c *client) report(s Status) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.Report != nil && c.reported[s.Host] != s.String() {
+		c.reported[s.Host] = s.String()
+		c.Report(s)
+	}
+}
+
+// run runs a worker on a host until the worker or ctx ends, and reports the host's states. It returns how long
+// the worker was ready. The error is nil if the worker has left by itself.
+func (c *client) run(ctx context.Context, host Host, w worker) (lived time.Duration, err error) {
+	if err := c.logins.Wait(ctx); err != nil {
+		return 0, err
+	}
+	p, err := startProcess(c.ssh, host, c.Logger)
+	if err != nil {
+		c.report(Status{host, Failed, err})
+		return 0, err
+	}
+	defer context.AfterFunc(ctx, func() { p.Close() })()
+	var readyAt time.Time
+	if err = c.start(ctx, p, w); err == nil {
+		readyAt, err = c.serve(ctx, p, w)
+	}
+	state := Failed
+	if !readyAt.IsZero() {
+		state, lived = Lost, time.Since(readyAt)
+	}
+	switch exit := p.stop(ctx.Err() != nil); {
+	case ctx.Err() != nil:
+		return lived, ctx.Err()
+	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, yamux.ErrKeepAliveTimeout):
+		err = errors.New("it doesn't answer")
+	case errors.Is(err, errNoise), errors.Is(err, errFlood):
+	case exit == nil && state == Lost:
+		return lived, nil
+	default:
+		err = p.reason(exit)
+	}
+	c.report(Status{host, state, err})
+	return lived, err
+}
+
+// commandLine returns the program's arguments on a host.
+func (c *client) commandLine(ctx context.Context, host Host, w worker) []string {
+	level := "warn"
+	if c.Logger.Enabled(ctx, slog.LevelInfo) {
+		level = "info"
+	}
+	args := slices.Concat([]string{"worker", "--log=" + level}, c.Args, w.args, []string{"--log-format=json"})
+	if host.Slots > 0 {
+		args = append(args, fmt.Sprint("--slots=", host.Slots))
+	}
+	return args
+}
+
+var (
+	errNoise = errors.New("its login shell prints too much: check the shell's startup files")
+	errFlood = errors.New("its worker opens too many connections")
+)
+
+// start answers the host until its worker runs.
+func (c *client) start(ctx context.Context, p *process, w worker) error {
+	lines := bufio.NewScanner(io.LimitReader(p, maxNoise+1))
+	lines.Buffer(nil, 2*maxNoise)
+	read := 0
+	// ask sends a message, and returns the host's next word.
+	ask := func(message io.Reader) (string, error) {
+		if _, err := io.Copy(timedWriter{p.to}, message); err != nil {
+			return "", err
+		}
+		_ = p.from.SetDeadline(time.Now().Add(stepWithin)) // if the pipe is closed, Scan fails too
+		for lines.Scan() {
+			if word, ok := strings.CutPrefix(lines.Text(), marker); ok {
+				p.loggedIn = true
+				return word, nil
+			}
+			if read += len(lines.Bytes()) + 1; read > maxNoise {
+				return "", errNoise
+			}
+		}
+		return "", errors.Join(lines.Err(), io.EOF)
+	}
+	word, err := ask(strings.NewReader(c.program.script(c.commandLine(ctx, p.host, w))))
+	if word == "missing" {
+		if err := c.copies.Acquire(ctx, 1); err != nil {
+			return err
+		}
+		defer c.copies.Release(1)
+		word, err = ask(strings.NewReader("\n"))
+	}
+	if word == "send" {
+		c.report(Status{Host: p.host, State: Copying})
+		word, err = ask(io.NewSectionReader(c.program.file, 0, c.program.bytes))
+	}
+	if word != "worker" {
+		return errors.Join(err, io.ErrUnexpectedEOF)
+	}
+	return writeText(timedWriter{p.to}, w.token)
+}
+
+// timedWriter allows stepWithin for each write, so that a slow copy goes on and a stalled one fails.
+type timedWriter struct{ to *os.File }
+
+func (w timedWriter) Write(b []byte) (int, error) {
+	_ = w.to.SetDeadline(time.Now().Add(stepWithin))
+	defer func() { _ = w.to.SetDeadline(time.Time{}) }()
+	return w.to.Write(b)
+}
+
+// serve serves a worker's connections until its session ends. It returns the time of the first one, for which
+// the last deadline of start still applies.
+func (c *client) serve(ctx context.Context, p *process, w worker) (readyAt time.Time, err error) {
+	session, err := yamux.Server(p.pipes, sessionConfig())
+	if err != nil {
+		return readyAt, err
+	}
+	var served sync.WaitGroup
+	defer served.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer session.Close()
+	for session.NumStreams() <= maxConns {
+		stream, err := session.Accept()
+		if err != nil {
+			return readyAt, err
+		}
+		if readyAt.IsZero() {
+			readyAt = time.Now()
+			_ = p.from.SetDeadline(time.Time{})
+			p.stderr.forget()
+			c.report(Status{Host: p.host, State: Ready})
+			w.ready()
+		}
+		served.Go(func() {
+			if dialled, err := readText(stream); err != nil {
+				stream.Close()
+			} else {
+				w.serve(ctx, conn{stream, address(p.host.Name)}, dialled)
+			}
+		})
+	}
+	return readyAt, errFlood
+}

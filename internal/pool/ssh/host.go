@@ -1,0 +1,74 @@
+// Package ssh runs workers on other machines through the user's ssh command. It decides how the program gets
+// there, how a worker's connections travel over ssh's standard streams, and when a host is tried again. Its
+// callers decide the workers' flags, and what answers their connections.
+//
+// [Workers] serves `run --ssh`, and [Launcher] serves `up ssh`. [Tunnel] is the worker's end.
+package ssh
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// maxHosts limits a list of hosts. Each has an ssh process on this machine.
+const maxHosts = 1000
+
+// Host is a machine that ssh can reach.
+type Host struct {
+	// Name is [USER@]HOST[:PORT]. HOST may be a name from ssh's configuration.
+	Name string
+	// Slots is how many batches run there at once; 0 leaves that to the worker's flags.
+	Slots int
+}
+
+// hostSyntax admits nothing that ssh takes for an option, or that the shell of a ProxyCommand interprets.
+var hostSyntax = regexp.MustCompile(`^(?:([1-9]\d{0,3})/)?((?:\w[\w.@-]{0,254}@)?(?:\w[\w.+-]{0,254}(?::\d{1,5})?|[[:xdigit:]]{0,4}(?::[[:xdigit:]]{0,4}){2,7}))$`)
+
+// ParseHosts parses lists of [SLOTS/][USER@]HOST[:PORT], which are separated by commas or white space.
+func ParseHosts(lists ...string) ([]Host, error) {
+	words := strings.Fields(strings.ReplaceAll(strings.Join(lists, ","), ",", " "))
+	if len(words) == 0 {
+		return nil, errors.New("name at least one host, such as node1 or ada@node2")
+	}
+	if len(words) > maxHosts {
+		return nil, fmt.Errorf("%d hosts are too many: the limit is %d", len(words), maxHosts)
+	}
+	var hosts []Host
+	for _, word := range words {
+		parts := hostSyntax.FindStringSubmatch(word)
+		switch {
+		case strings.HasPrefix(word, "-"):
+			return nil, fmt.Errorf("the host %.80q begins with -: put options for ssh into ~/.ssh/config", word)
+		case word == ":":
+			return nil, errors.New(`the host ":" is not supported: write localhost`)
+		case parts == nil:
+			return nil, fmt.Errorf("%.80q is not a host: write HOST, USER@HOST or HOST:PORT, and 4/HOST for four batches at once", word)
+		case slices.ContainsFunc(hosts, func(h Host) bool { return h.Name == parts[2] }):
+			return nil, fmt.Errorf("the host %s is named twice: write 2/%[1]s for two batches at once", parts[2])
+		}
+		slots, _ := strconv.Atoi(parts[1]) // 0 if there is no number
+		hosts = append(hosts, Host{Name: parts[2], Slots: slots})
+	}
+	return hosts, nil
+}
+
+// destination returns the arguments that name the host to ssh. The last one is [USER@]HOST.
+func (h Host) destination() []string {
+	if parts := strings.Split(h.Name, ":"); len(parts) == 2 { // an IPv6 address has more colons
+		return []string{"-p", parts[1], parts[0]}
+	}
+	return []string{h.Name}
+}
+
+// workerName returns a name for the worker of the host with this index in its list.
+func (h Host) workerName(index int) string {
+	const maxBytes = 58 // a worker's name has at most 63
+	if len(h.Name) <= maxBytes {
+		return h.Name
+	}
+	return fmt.Sprintf("%s~%d", h.Name[:maxBytes], index)
+}

@@ -1,0 +1,190 @@
+package ssh
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+	"unicode"
+)
+
+// options override the parts of the user's configuration that are meant for a person at a terminal. In batch
+// mode, ssh refuses an unknown host key instead of asking.
+var options = []string{
+	"-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=15", "-oServerAliveInterval=10",
+	"-oClearAllForwardings=yes", "-oRemoteCommand=none",
+}
+
+// remoteCommand means the same in every login shell. The script follows on standard input.
+const remoteCommand = "exec /bin/sh"
+
+// process is a running ssh command.
+type process struct {
+	pipes    // its standard output and input
+	host     Host
+	cmd      *exec.Cmd
+	stderr   *stderr
+	loggedIn bool // the host has answered, so it may have something to clean up
+}
+
+func startProcess(ssh string, host Host, logger *slog.Logger) (*process, error) {
+	p := &process{host: host, stderr: &stderr{logger: logger.With("host", host.Name)}}
+	var theirs pipes
+	var errs [2]error
+	theirs.from, p.to, errs[0] = os.Pipe()
+	p.from, theirs.to, errs[1] = os.Pipe()
+	defer theirs.Close()
+	p.cmd = exec.Command(ssh, slices.Concat(options, host.destination(), []string{remoteCommand})...)
+	p.cmd.Stdin, p.cmd.Stdout, p.cmd.Stderr = theirs.from, theirs.to, p.stderr
+	// The ssh for a jump host doesn't inherit batch mode, but it can't ask without a terminal or a dialog. A session
+	// of its own also keeps Ctrl-C from ssh, so that the worker is stopped in order.
+	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	p.cmd.Env = append(os.Environ(), "SSH_ASKPASS_REQUIRE=never")
+	p.cmd.WaitDelay = time.Second // with ControlPersist, another process may keep standard error open
+	err := errors.Join(errs[:]...)
+	if err == nil {
+		err = p.cmd.Start()
+	}
+	if err != nil {
+		p.Close()
+		return nil, err
+	}
+	return p, nil
+}
+
+// stop ends the host's input, waits until ssh exits, and returns its error. It kills an ssh that takes longer
+// than a worker needs to stop. If hurry is true, it doesn't wait for a host that has never answered.
+func (p *process) stop(hurry bool) error {
+	p.Close()
+	patience := KillAfter + time.Second
+	if hurry && !p.loggedIn {
+		patience = 0
+	}
+	defer time.AfterFunc(patience, func() { _ = syscall.Kill(-p.cmd.Process.Pid, syscall.SIGKILL) }).Stop()
+	if err := p.cmd.Wait(); !errors.Is(err, exec.ErrWaitDelay) {
+		return err
+	}
+	return nil
+}
+
+// advice says what to do if a host's last line has a symptom. HOST stands for ssh's arguments.
+var advice = []struct{ symptom, text string }{
+	{"Host key verification failed", "its key is unknown or has changed, so check it with: ssh HOST"},
+	{"Permission denied (", "a login must work without a prompt, so use ssh-add, or: ssh-copy-id HOST"},
+	{"version `GLIBC", oldLibraries},
+	{"version `CXXABI", oldLibraries},
+	{"error while loading shared libraries", oldLibraries},
+	{"/millrace: not found", oldLibraries}, // the file is there, but glibc's loader is not
+}
+
+const oldLibraries = "its glibc or libstdc++ is missing or too old for this build, so use a release build (make release)"
+
+// reason explains why ssh has exited.
+func (p *process) reason(exit error) error {
+	line := p.stderr.lastWords()
+	for _, a := range advice {
+		if strings.Contains(line, a.symptom) {
+			if _, library, ok := strings.Cut(line, "/millrace: "); ok { // the loader names the program's long path twice
+				line, _, _ = strings.Cut(library, " (required by")
+			}
+			host := strings.Join(p.host.destination(), " ")
+			return fmt.Errorf("%s; %s", strings.TrimSuffix(line, "."), strings.ReplaceAll(a.text, "HOST", host))
+		}
+	}
+	switch {
+	case line != "":
+		return errors.New(line)
+	case exit != nil:
+		return fmt.Errorf("ssh has ended: %w", exit)
+	}
+	return errors.New("ssh has ended without starting a worker: check that the account may run commands")
+}
+
+// maxLine limits a line of standard error, and maxReason the part that a user sees, in bytes.
+const maxLine, maxReason = 16 << 10, 600
+
+// stderr is ssh's standard error. It passes on the worker's log, and keeps the line that best explains an exit.
+type stderr struct {
+	logger *slog.Logger
+
+	mu      sync.Mutex
+	partial []byte
+	last    string
+}
+
+// errorPrefix begins an error of the worker or of start.sh. The lines after it only add details.
+const errorPrefix = "millrace: "
+
+func (s *stderr) Write(b []byte) (int, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range b {
+		if c == '\n' {
+			s.endLine()
+		} else if len(s.partial) < maxLine {
+			s.partial = append(s.partial, c)
+		}
+	}
+	return len(b), nil
+}
+
+func (s *stderr) endLine() {
+	raw := s.partial
+	s.partial = s.partial[:0]
+	if s.relog(raw) {
+		return
+	}
+	line := printable(string(raw[:min(len(raw), maxReason)]))
+	if line == "" {
+		return
+	}
+	s.logger.Info("ssh says", "line", line)
+	if !strings.HasPrefix(s.last, errorPrefix) {
+		s.last = line
+	}
+}
+
+// relog logs a line again, and returns false if it is not from the worker's log.
+func (s *stderr) relog(line []byte) bool {
+	var fields map[string]any
+	var level slog.Level
+	if json.Unmarshal(line, &fields) != nil || level.UnmarshalText(fmt.Append(nil, fields[slog.LevelKey])) != nil {
+		return false
+	}
+	var attrs []any
+	for _, key := range slices.Sorted(maps.Keys(fields)) {
+		if !slices.Contains([]string{slog.TimeKey, slog.LevelKey, slog.MessageKey}, key) {
+			attrs = append(attrs, key, fields[key])
+		}
+	}
+	s.logger.Log(context.Background(), level, printable(fmt.Sprint(fields[slog.MessageKey])), attrs...)
+	return true
+}
+
+// printable keeps a host from controlling the user's terminal.
+func printable(text string) string {
+	return strings.Join(strings.FieldsFunc(strings.ToValidUTF8(text, ""), func(r rune) bool { return !unicode.IsPrint(r) }), " ")
+}
+
+// forget drops the lines of a login that has worked.
+func (s *stderr) forget() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.last = ""
+}
+
+func (s *stderr) lastWords() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.endLine()
+	return strings.TrimPrefix(s.last, errorPrefix)
+}

@@ -1,0 +1,108 @@
+package ssh
+
+import (
+	"cmp"
+	"crypto/sha256"
+	_ "embed"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync"
+)
+
+// program is an executable to copy to the hosts. Its file stays open, because an upgrade may replace it.
+type program struct {
+	file   *os.File
+	bytes  int64
+	sum    string // SHA-256, in hexadecimal
+	system string // as `uname -sm` prints it
+}
+
+// systems has the output of `uname -sm` for each of Go's platforms.
+var systems = map[string]string{
+	"linux/amd64": "Linux x86_64", "linux/arm64": "Linux aarch64", "darwin/amd64": "Darwin x86_64", "darwin/arm64": "Darwin arm64",
+}
+
+// thisProgram returns the running program.
+var thisProgram = sync.OnceValues(func() (*program, error) {
+	path, err := os.Executable()
+	if err != nil {
+		return nil, err
+	}
+	return openProgram(path)
+})
+
+func openProgram(path string) (*program, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	p := &program{file: file, system: cmp.Or(systems[runtime.GOOS+"/"+runtime.GOARCH], "Linux "+runtime.GOARCH)}
+	if err := p.identify(); err != nil {
+		file.Close()
+		return nil, err
+	}
+	return p, nil
+}
+
+// headerBytes is the start of an executable, in which the linker puts the build's ID.
+const headerBytes = 64 << 10
+
+// identify sets the size and the checksum. Hashing takes up to a second, so the user's cache folder keeps the
+// last result, with the file's size, time and header.
+func (p *program) identify() error {
+	info, err := p.file.Stat()
+	if err != nil {
+		return err
+	}
+	p.bytes = info.Size()
+	header, err := p.hash(headerBytes)
+	if err != nil {
+		return err
+	}
+	stamp := fmt.Sprintln(p.bytes, info.ModTime().UnixNano(), header)
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		p.sum, err = p.hash(p.bytes)
+		return err
+	}
+	path := filepath.Join(cache, "millrace", "checksum")
+	saved, _ := os.ReadFile(path)
+	if sum, ok := strings.CutPrefix(string(saved), stamp); ok && len(sum) == 2*sha256.Size {
+		p.sum = sum
+		return nil
+	}
+	if p.sum, err = p.hash(p.bytes); err == nil && os.MkdirAll(filepath.Dir(path), 0o700) == nil {
+		_ = os.WriteFile(path, []byte(stamp+p.sum), 0o600) // without it, the next start is slower
+	}
+	return err
+}
+
+// hash returns the checksum of the program's first bytes.
+func (p *program) hash(bytes int64) (string, error) {
+	h := sha256.New()
+	_, err := io.Copy(h, io.NewSectionReader(p.file, 0, bytes))
+	return fmt.Sprintf("%x", h.Sum(nil)), err
+}
+
+//go:embed start.sh
+var startScript string
+
+// script returns the input for a host's /bin/sh that runs the program with these arguments. The braces make
+// the shell read all of it before it runs any.
+func (p *program) script(args []string) string {
+	return fmt.Sprintf("{\nset -- %s\nsystem=%s sum=%s size=%d marker=%s\n%s}\n",
+		quote(args...), quote(p.system), quote(p.sum), p.bytes, quote(marker), startScript)
+}
+
+// quote quotes words for /bin/sh.
+func quote(words ...string) string {
+	quoted := make([]string, len(words))
+	for i, word := range words {
+		quoted[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+	}
+	return strings.Join(quoted, " ")
+}

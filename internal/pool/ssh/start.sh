@@ -1,0 +1,44 @@
+# This script starts the worker on a host, after receiving the program if that is missing. The lines before it
+# set "$@", $system, $sum, $size and $marker. It never gets input before it asks for it, so a command that
+# reads ahead takes nothing from the next one.
+say() { printf '\n%s%s\n' "$marker" "$1"; }
+fail() { printf '\nmillrace: %s\n' "$1" >&2; exit 1; }
+installed() { [ -f "$program" ] && [ $(wc -c <"$program") = "$size" ]; }
+checksum() { if command -v sha256sum >/dev/null; then sha256sum; else shasum -a 256; fi; }
+
+install() (
+	umask 077
+	cd "$folder" && part=$(mktemp part.XXXXXXXX) || fail "can't write to $folder; $elsewhere"
+	trap 'rm -f "$part"' EXIT
+	trap 'exit 1' HUP INT PIPE TERM
+	# The three versions that were started last stay, and so does all that was used in the last day.
+	for old in $(ls -t | grep '^[0-9a-f]\{64\}$' | tail -n +4) part.*; do
+		find "$old" -prune -mtime +0 -exec rm -rf {} +
+	done 2>/dev/null
+	say send
+	head -c "$size" >"$part" || fail "no room for the program in $folder; $elsewhere"
+	found=$(checksum <"$part") || fail "it needs sha256sum or shasum to check the program"
+	[ "${found%% *}" = "$sum" ] || fail "the copy of the program has the wrong checksum"
+	# A host that shares this folder may have been faster. Its worker would crash if its file were replaced.
+	chmod 700 "$part" && mkdir -p "$sum" && { installed || mv -f "$part" "$program"; }
+)
+
+found=$(uname -sm)
+[ "$found" = "$system" ] || fail "it has another processor or system: $found, and this program is for $system"
+case ${XDG_CACHE_HOME:-} in
+/*) folder=$XDG_CACHE_HOME/millrace/bin ;;
+*) folder=$HOME/.cache/millrace/bin ;;
+esac
+program=$folder/$sum/millrace
+elsewhere='set XDG_CACHE_HOME there to use another folder'
+(umask 077 && mkdir -p "$folder") && [ -O "$folder" ] && chmod 700 "$folder" ||
+	fail "can't make $folder a private folder; $elsewhere"
+if ! installed; then
+	say missing
+	read -r turn || exit
+	installed || install || exit
+fi
+[ -x "$program" ] || fail "programs can't run in $folder; $elsewhere"
+touch "$folder/$sum"
+export MILLRACE_OVER_SSH=1
+exec "$program" "$@"

@@ -1,0 +1,165 @@
+package ssh
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"syscall"
+	"time"
+
+	"github.com/hashicorp/yamux"
+	"golang.org/x/sys/unix"
+)
+
+// tunnelVariable is set by start.sh in the worker's environment.
+const tunnelVariable = "MILLRACE_OVER_SSH"
+
+// HasTunnel reports whether this package has started this process, and OpenTunnel has not been called yet.
+func HasTunnel() bool { return os.Getenv(tunnelVariable) != "" }
+
+// When its tunnel ends, a worker gives its programs ProgramGrace from SIGTERM to SIGKILL. Its supervisor kills
+// all that remains after KillAfter.
+const ProgramGrace, KillAfter = 2 * time.Second, 3 * time.Second
+
+// Tunnel is the worker's end of ssh's standard streams. The supervisor holds it, so that it outlasts a crash of
+// the child. The child connects by passing a socket to the supervisor: no port or file exists for others to reach.
+type Tunnel struct {
+	// Token is the worker's token; empty if it needs none.
+	Token string
+	// Socket is the child's argument for Dialer.
+	Socket *os.File
+
+	session  *yamux.Session
+	requests *net.UnixConn // the other end of Socket
+}
+
+// OpenTunnel takes over the process's standard input and output, and puts /dev/null in their place.
+func OpenTunnel() (*Tunnel, error) {
+	os.Unsetenv(tunnelVariable)
+	from, inErr := takeOver(unix.Stdin)
+	to, outErr := takeOver(unix.Stdout)
+	if err := errors.Join(inErr, outErr); err != nil {
+		return nil, err
+	}
+	streams, t := pipes{from, to}, &Tunnel{}
+	_, err := fmt.Fprintf(streams, "\n%sworker\n", marker)
+	if err != nil {
+		return nil, err
+	}
+	silent := time.AfterFunc(stepWithin, func() { streams.Close() })
+	defer silent.Stop()
+	if t.Token, err = readText(streams); err != nil {
+		return nil, err
+	}
+	if t.requests, t.Socket, err = socketPair(); err != nil {
+		return nil, err
+	}
+	if t.session, err = yamux.Client(streams, sessionConfig()); err != nil {
+		return nil, err
+	}
+	go t.relay()
+	return t, nil
+}
+
+// takeOver moves a standard stream to a file that no child inherits, and whose Close interrupts its users.
+func takeOver(standard int) (*os.File, error) {
+	null, err := os.OpenFile(os.DevNull, os.O_RDWR, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer null.Close()
+	fd, err := unix.FcntlInt(uintptr(standard), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return nil, err
+	}
+	err = errors.Join(unix.SetNonblock(fd, true), unix.Dup2(int(null.Fd()), standard))
+	return os.NewFile(uintptr(fd), "ssh"), err
+}
+
+// Ended is closed when the input has ended, or has fallen silent.
+func (t *Tunnel) Ended() <-chan struct{} { return t.session.CloseChan() }
+
+// relay gives each socket from the child a stream. It runs until the process exits.
+func (t *Tunnel) relay() {
+	defer t.session.Close()
+	for {
+		local, err := receiveSocket(t.requests)
+		if err != nil {
+			return
+		}
+		stream, err := t.session.Open()
+		if err != nil {
+			local.Close()
+			return
+		}
+		go splice(local, conn{Conn: stream})
+	}
+}
+
+// Dialer returns a function that connects through the supervisor's tunnel. It takes over Tunnel.Socket.
+func Dialer(socket *os.File) (func(ctx context.Context, address string) (net.Conn, error), error) {
+	requests, err := unixConn(socket)
+	if err != nil {
+		return nil, err
+	}
+	return func(_ context.Context, to string) (net.Conn, error) {
+		ours, theirs, err := socketPair()
+		if err != nil {
+			return nil, err
+		}
+		defer theirs.Close()
+		if _, _, err = requests.WriteMsgUnix([]byte{0}, unix.UnixRights(int(theirs.Fd())), nil); err == nil {
+			err = writeText(ours, to)
+		}
+		if err != nil {
+			ours.Close()
+			return nil, err
+		}
+		return conn{ours, address(to)}, nil
+	}, nil
+}
+
+// receiveSocket returns the next socket that a Dialer has sent.
+func receiveSocket(from *net.UnixConn) (*net.UnixConn, error) {
+	control := make([]byte, unix.CmsgSpace(4)) // room for one descriptor
+	_, n, _, _, err := from.ReadMsgUnix(make([]byte, 1), control)
+	if err != nil {
+		return nil, err
+	}
+	if messages, _ := unix.ParseSocketControlMessage(control[:n]); len(messages) == 1 {
+		if fds, _ := unix.ParseUnixRights(&messages[0]); len(fds) == 1 {
+			return unixConn(os.NewFile(uintptr(fds[0]), "socket"))
+		}
+	}
+	return nil, errors.New("the request has no socket")
+}
+
+// socketPair returns two connected sockets: one for this process, and one to pass to another.
+func socketPair() (ours *net.UnixConn, theirs *os.File, err error) {
+	syscall.ForkLock.RLock() // a program that starts now must not inherit them
+	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM, 0)
+	if err == nil {
+		unix.CloseOnExec(fds[0])
+		unix.CloseOnExec(fds[1])
+	}
+	syscall.ForkLock.RUnlock()
+	if err != nil {
+		return nil, nil, err
+	}
+	if ours, err = unixConn(os.NewFile(uintptr(fds[0]), "socket")); err != nil {
+		return nil, nil, errors.Join(err, unix.Close(fds[1]))
+	}
+	return ours, os.NewFile(uintptr(fds[1]), "socket"), nil
+}
+
+// unixConn turns the file of a Unix socket into a connection, and closes the file.
+func unixConn(file *os.File) (*net.UnixConn, error) {
+	defer file.Close()
+	c, err := net.FileConn(file)
+	if err != nil {
+		return nil, err
+	}
+	return c.(*net.UnixConn), nil
+}

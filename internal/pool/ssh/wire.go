@@ -1,0 +1,101 @@
+package ssh
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"net"
+	"os"
+	"time"
+
+	"github.com/hashicorp/yamux"
+)
+
+// The host speaks first, in lines that begin with marker. Other lines come from the login shell's files.
+//
+//	missing  start.sh lacks the program. An empty line answers when it is this host's turn.
+//	send     The program's bytes answer.
+//	worker   The worker runs. A text with its token answers, which may be empty.
+//
+// From then on the streams carry a yamux session. The worker opens a stream for each connection, and begins it
+// with a text: the address that it dials.
+const marker = "millrace-ssh: "
+
+const (
+	// Each end pings the other every pingEvery, and ends the session if the answer takes answerWithin.
+	pingEvery, answerWithin = 2 * time.Second, 15 * time.Second
+	// windowBytes limits a connection's data in transit. Heartbeats have a connection of their own, but wait
+	// behind that data in ssh's buffers.
+	windowBytes = 512 << 10
+)
+
+func sessionConfig() *yamux.Config {
+	c := yamux.DefaultConfig()
+	c.KeepAliveInterval, c.ConnectionWriteTimeout, c.MaxStreamWindowSize = pingEvery, answerWithin, windowBytes
+	c.LogOutput = io.Discard
+	return c
+}
+
+// pipes joins two pipes to a connection.
+type pipes struct{ from, to *os.File }
+
+func (p pipes) Read(b []byte) (int, error)  { return p.from.Read(b) }
+func (p pipes) Write(b []byte) (int, error) { return p.to.Write(b) }
+func (p pipes) Close() error                { return errors.Join(p.to.Close(), p.from.Close()) }
+
+// address is a net.Addr at the other end of ssh.
+type address string
+
+func (a address) Network() string { return "ssh" }
+func (a address) String() string  { return string(a) }
+
+// conn is a connection through ssh.
+type conn struct {
+	net.Conn
+	peer address
+}
+
+func (c conn) RemoteAddr() net.Addr { return c.peer }
+
+// Close also interrupts Read. A yamux stream alone would wait until the other end closes.
+func (c conn) Close() error {
+	_ = c.SetReadDeadline(time.Now())
+	return c.Conn.Close()
+}
+
+// splice copies between two connections until one ends, and closes both.
+func splice(a, b net.Conn) {
+	ended := make(chan struct{}, 2)
+	pass := func(to, from net.Conn) {
+		_, _ = io.Copy(to, from) // the users of the connections see that they end
+		ended <- struct{}{}
+	}
+	go pass(a, b)
+	go pass(b, a)
+	<-ended
+	a.Close()
+	b.Close()
+	<-ended
+}
+
+// writeText writes a text after its length.
+func writeText(to io.Writer, text string) error {
+	if len(text) > math.MaxUint16 {
+		return fmt.Errorf("a token or an address of %d bytes is too long", len(text))
+	}
+	_, err := to.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(text))), text...))
+	return err
+}
+
+// readText reads what writeText has written, and nothing beyond it.
+func readText(from io.Reader) (string, error) {
+	var length uint16
+	if err := binary.Read(from, binary.BigEndian, &length); err != nil {
+		return "", err
+	}
+	text := make([]byte, length)
+	_, err := io.ReadFull(from, text)
+	return string(text), err
+}

@@ -1,0 +1,132 @@
+// Package sshhosts gives a test the machines of scripts/hosts/ssh-try: head, node1 and node2. A user without
+// root can log in from head to the nodes. They share no home and no /tmp, and only port 22 is open.
+package sshhosts
+
+import (
+	"bufio"
+	"bytes"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// userID is the ID of the user, whose home is /home/try on each machine.
+const userID = 5020
+
+// Hosts are running machines. They end with the test.
+type Hosts struct {
+	t   testing.TB
+	dir string
+}
+
+// Start starts the machines, or skips the test if this machine can't.
+func Start(t testing.TB) *Hosts {
+	t.Helper()
+	longtest.Skip(t)
+	const check = `PATH=$PATH:/usr/sbin:/sbin; for p in sshd ssh ip setpriv; do command -v $p || exit; done; unshare --net --mount nft list ruleset`
+	if out, err := exec.Command("sh", "-c", check).CombinedOutput(); err != nil {
+		t.Skipf("SKIPPED: ssh hosts need root on Linux, openssh-server, iproute2 and nftables: %v\n%s", err, out)
+	}
+	h := &Hosts{t, filepath.Join(t.TempDir(), "hosts")}
+	module, err := exec.Command("go", "env", "GOMOD").Output()
+	h.check(err)
+	cmd := exec.Command(filepath.Join(filepath.Dir(string(module)), "scripts/hosts/ssh-try"), h.dir, "sh", "-c", "echo ready; read -r end; true")
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
+	input, err := cmd.StdinPipe()
+	h.check(err)
+	output, err := cmd.StdoutPipe()
+	h.check(err)
+	h.check(cmd.Start())
+	t.Cleanup(func() {
+		input.Close()
+		if err := cmd.Wait(); err != nil {
+			t.Errorf("ssh-try: %v\n%s", err, &stderr)
+		}
+	})
+	_, err = bufio.NewReader(output).ReadString('\n')
+	h.check(err)
+	return h
+}
+
+func (h *Hosts) check(err error) {
+	h.t.Helper()
+	if err != nil {
+		h.t.Fatal(err)
+	}
+}
+
+// Command returns a command that the user runs in a machine's home. NAME=VALUE may come before the program. On
+// head, the command's process is the program's, and it sees this machine's /tmp.
+func (h *Hosts) Command(host string, args ...string) *exec.Cmd {
+	return exec.CommandContext(h.t.Context(), filepath.Join(h.dir, "on"), append([]string{host}, args...)...)
+}
+
+// Home returns the path at which the test sees a machine's home.
+func (h *Hosts) Home(host string) string { return filepath.Join(h.dir, host, "home/try") }
+
+// Temp returns the path at which the test sees a node's /tmp.
+func (h *Hosts) Temp(node string) string { return filepath.Join(h.dir, node, "tmp") }
+
+// Write creates an executable file of the user below a machine's home, with its folders.
+func (h *Hosts) Write(host, name, text string) {
+	h.t.Helper()
+	path := filepath.Join(h.Home(host), name)
+	h.check(os.MkdirAll(filepath.Dir(path), 0o755))
+	h.check(os.WriteFile(path, []byte(text), 0o755))
+	for ; path != h.Home(host); path = filepath.Dir(path) {
+		h.check(os.Chown(path, userID, userID))
+	}
+}
+
+// firstProcess returns the PID of the process whose namespaces are a machine.
+func (h *Hosts) firstProcess(host string) int {
+	h.t.Helper()
+	text, err := os.ReadFile(filepath.Join(h.dir, host, "pid"))
+	h.check(err)
+	pid, err := strconv.Atoi(strings.TrimSpace(string(text)))
+	h.check(err)
+	return pid
+}
+
+// Processes returns the command lines of the user's processes on a machine, except sshd's, by their PIDs here.
+func (h *Hosts) Processes(host string) map[int]string {
+	h.t.Helper()
+	machine, err := os.Readlink(fmt.Sprintf("/proc/%d/ns/net", h.firstProcess(host)))
+	h.check(err)
+	entries, err := os.ReadDir("/proc")
+	h.check(err)
+	found := map[int]string{}
+	for _, entry := range entries {
+		dir := "/proc/" + entry.Name()
+		pid, err := strconv.Atoi(entry.Name())
+		if network, _ := os.Readlink(dir + "/ns/net"); err != nil || network != machine {
+			continue
+		}
+		status, _ := os.ReadFile(dir + "/status")
+		line, _ := os.ReadFile(dir + "/cmdline")
+		if bytes.Contains(status, fmt.Appendf(nil, "\nUid:\t%d\t", userID)) && len(line) > 0 && !bytes.HasPrefix(line, []byte("sshd")) {
+			found[pid] = strings.ReplaceAll(string(line), "\x00", " ")
+		}
+	}
+	return found
+}
+
+// Kill kills all processes of a node, including its sshd.
+func (h *Hosts) Kill(node string) {
+	h.t.Helper()
+	h.check(syscall.Kill(h.firstProcess(node), syscall.SIGKILL))
+}
+
+// SetLink sets a node's network link "up" or "down". While it is down, the node's connections are silent.
+func (h *Hosts) SetLink(node, state string) {
+	h.t.Helper()
+	h.check(exec.Command("nsenter", "-t", strconv.Itoa(h.firstProcess("head")), "--net", "ip", "link", "set", node, state).Run())
+}

@@ -116,8 +116,9 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 var mayImport = map[string][]string{
 	"cmd":               {"internal/cli", "worker"},
 	"examples":          {"cmd", "worker", "api"},
-	"internal/cli":      append([]string{"internal/runner", "internal/view", "internal/web", "internal/embedded", "internal/placeholder"}, processes...),
+	"internal/cli":      append([]string{"internal/runner", "internal/view", "internal/web", "internal/embedded", "internal/placeholder", "internal/pool"}, processes...),
 	"internal/web":      {"internal/view", "internal/identity", "api"},
+	"internal/pool":     {"api"},
 	"internal/view":     {"api"},
 	"internal/runner":   append([]string{"internal/embedded", "internal/view"}, processes...),
 	"internal/embedded": processes,

@@ -61,6 +61,8 @@ type Config struct {
 	LeaseKeyFile string
 	// ShareStore lets workers open the store themselves although there is TLS.
 	ShareStore bool
+	// NoClientTokens is the reason to refuse tokens with the role client. If it is empty, they are signed.
+	NoClientTokens string
 	// GossipProfile is lan, wan or local; chosen from the address when empty.
 	GossipProfile string
 	// Insecure allows addresses beyond loopback without TLS or a gossip key.
@@ -332,3 +334,6 @@ func (s *Server) Addr() string { return s.addr }
 
 // GossipAddr returns the advertised HOST:PORT for gossip.
 func (s *Server) GossipAddr() string { return s.gossip.Addr() }
+
+// ListenAddr returns the HOST:PORT that is bound for clients and workers.
+func (s *Server) ListenAddr() string { return s.listener.Addr().String() }

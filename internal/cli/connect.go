@@ -28,6 +28,7 @@ type clientOptions struct {
 	server string
 	pki    string
 	tls    identity.Files
+	isOwn  bool // set by connect: this user's `millrace up` runs the cluster
 }
 
 // clientFlags are the flags of every command that talks to a coordinator.
@@ -155,7 +156,7 @@ func (conn *connection) callError(ctx context.Context, err error) error {
 		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportMessage(err)))
 	}
 	if e := api.AsError(err); e.Code == api.Unavailable && !e.Answered {
-		err = fmt.Errorf("no coordinator answers at %s: %s\nStart one with millrace coordinator, or set the address with --server or MILLRACE_SERVER", conn.server, transportMessage(err))
+		err = fmt.Errorf("no coordinator answers at %s: %s\nStart one with millrace coordinator or millrace up, or set the address with --server or MILLRACE_SERVER", conn.server, transportMessage(err))
 	}
 	if api.CodeOf(err) == api.Invalid {
 		return &exitError{statusUsage, err}

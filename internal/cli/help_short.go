@@ -97,7 +97,7 @@ var commonFlags = map[string][]commonFlag{
 
 // commonCommands are the commands that millrace -h shows.
 var commonCommands = []string{
-	"run", "describe", "check", "coordinator", "worker", "submit", "list", "get", "watch", "result", "logs", "retry", "cancel", "workers", "top",
+	"run", "describe", "check", "up", "coordinator", "worker", "submit", "list", "get", "watch", "result", "logs", "retry", "cancel", "workers", "top",
 }
 
 // addShortHelp makes -h print a short help for every command whose full help has more than
@@ -139,7 +139,9 @@ func briefFlags(cmd *cobra.Command) string {
 	set := pflag.NewFlagSet("", pflag.ContinueOnError)
 	set.SortFlags = false
 	common, listed := commonFlags[cmd.CommandPath()]
-	if !listed {
+	if cmd.Parent().Name() == upName && !listed {
+		common = upFlagsInBrief
+	} else if !listed {
 		cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 			if f.Name != "help" && !slices.Contains(clientFlags, f.Name) {
 				set.AddFlag(f)

@@ -66,7 +66,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 			return failed(err)
 		}
 	}
-	if len(c.AllowCommands) > 0 {
+	if len(c.AllowCommands) > 0 || c.Owner != "" {
 		c.Programs.Group, _ = box.DivideGroup() // the child warns if there is none
 	}
 	reserve := memoryReserve(c.MemoryBytes)

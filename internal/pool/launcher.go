@@ -25,10 +25,12 @@ type TokenPlace interface {
 
 // Worker is a worker to start.
 type Worker struct {
-	// Name is the pool's name, a hyphen and random letters. It is a valid DNS label.
+	// Name is the pool's ID, a hyphen and random letters. It is a valid DNS label.
 	Name string
 	// Args follow `millrace worker`. They include the name, and hold no secret. The launcher adds --token.
 	Args []string
+	// Host is the one of Config.Hosts that gets the worker. It is empty if the cluster manager chooses.
+	Host string
 }
 
 // Allocation is a cluster manager's job for one worker.

@@ -66,6 +66,8 @@ type Config struct {
 	Network *network.Rules
 	// AllowCommands are the programs that jobs may run.
 	AllowCommands command.Allowed
+	// Owner is a user whose jobs may run any program; empty for none.
+	Owner string
 	// Programs configures their sandbox. If it is nil, they run with all rights of the worker's user.
 	Programs *box.Config
 	// PythonEnvs has the folder or the interpreter of each Python environment that jobs may use, by name.

@@ -14,9 +14,34 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python"
 )
 
+// offered returns the programs that at least one user may run.
+func (a *Agent) offered() command.Allowed {
+	if a.config.Owner != "" {
+		return command.Allowed{command.Any}
+	}
+	return a.config.AllowCommands
+}
+
+// allowedFor returns the programs that a job may run. A worker with an owner may lack a sandbox, so it
+// also refuses other users' Python functions unless it allows them some program.
+func (a *Agent) allowedFor(job *pb.JobContext) (command.Allowed, error) {
+	switch c := &a.config; {
+	case c.Owner == "" || c.Owner == job.GetUser():
+		return a.offered(), nil
+	case len(c.AllowCommands) == 0:
+		return nil, processor.Unable("only %s may run programs on this worker, and the job belongs to %s (--allow-command allows programs for all users)", c.Owner, job.GetUser())
+	default:
+		return c.AllowCommands, nil
+	}
+}
+
 // makeCommand makes the step of a program, if this worker allows it.
 func (a *Agent) makeCommand(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
-	if err := a.config.AllowCommands.Check(step.GetCommand(), slices.ContainsFunc(job.GetUploads(), (*pb.Upload).GetProgram), a.box); err != nil {
+	allowed, err := a.allowedFor(job)
+	if err != nil {
+		return nil, err
+	}
+	if err := allowed.Check(step.GetCommand(), slices.ContainsFunc(job.GetUploads(), (*pb.Upload).GetProgram), a.box); err != nil {
 		return nil, err
 	}
 	return a.processes.Step(job, step, func(gpus []string) processor.Step {
@@ -27,7 +52,11 @@ func (a *Agent) makeCommand(job *pb.JobContext, step *pb.Step) (processor.Step, 
 // makePython makes the step of a Python function, if this worker has its environment or allows its
 // interpreter.
 func (a *Agent) makePython(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
-	function, allowed := step.GetPython(), a.config.AllowCommands
+	allowed, err := a.allowedFor(job)
+	if err != nil {
+		return nil, err
+	}
+	function := step.GetPython()
 	if name := function.GetOptions().GetEnvironment(); name != "" {
 		env, ok := a.pythons[name]
 		if !ok {

@@ -54,7 +54,7 @@ func (a *Agent) openSandbox() (err error) {
 	if err := a.findPythons(); err != nil {
 		return err
 	}
-	if a.config.Programs == nil || len(a.config.AllowCommands)+len(a.pythons) == 0 {
+	if a.config.Programs == nil || len(a.offered())+len(a.pythons) == 0 {
 		return nil
 	}
 	c := *a.config.Programs
@@ -82,7 +82,7 @@ func (a *Agent) sqlOptions() sql.Options {
 
 // processors returns what this worker can run, by the names that plans require.
 func (a *Agent) processors() []string {
-	list := append(a.config.AllowCommands.Processors(), api.PlanVersion)
+	list := append(a.offered().Processors(), api.PlanVersion)
 	if duckdb.Built {
 		list = append(list, "sql")
 	}

@@ -71,6 +71,8 @@ type Config struct {
 	AllowConnect []string
 	// AllowCommands lists the programs that jobs may run, spelled as in the job. "*" allows all.
 	AllowCommands []string
+	// Owner is a user whose jobs may run any program; empty for none.
+	Owner string
 	// Programs configures the sandbox of those programs. The worker's private key and gossip keys
 	// are hidden from them. With TLS or a token, the sandbox defaults to box.On.
 	Programs box.Config

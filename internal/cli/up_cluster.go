@@ -1,0 +1,117 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/millrace/millrace/coordinator/server"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store/open"
+)
+
+// withOwnCluster runs a coordinator for as long as the given function runs. The coordinator outlasts
+// ctx, because draining workers still report to it.
+func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Logger, run func(context.Context, upCluster) error) error {
+	folder, unlock, err := lockCluster(o.name)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if err := folder.makeKeys(o.owner()); err != nil {
+		return failed(fmt.Errorf("make the keys in %s: %w", folder.keys(), err))
+	}
+	s, at, err := newOwnCoordinator(o, folder, logger)
+	if err != nil {
+		return startError(ctx, err)
+	}
+	if err := folder.saveAddresses(at); err != nil {
+		return failed(err)
+	}
+	client, err := dial(at.Local, folder.operator())
+	if err != nil {
+		return err
+	}
+	ctx, endPool := context.WithCancel(ctx)
+	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
+	served := make(chan error, 1)
+	go func() {
+		defer endPool()
+		served <- abandonAfter(serving, coordinatorStopTimeout, func() error { return s.Run(serving) })
+	}()
+	err = run(ctx, upCluster{
+		conn: &connection{client, at.Local, folder.operator()}, owner: o.owner(), greeting: ownGreeting(o, folder, at),
+		renew: func() error { return identity.RenewOwn(folder.operator(), identity.AuthorityIn(folder.keys()).Key) },
+	})
+	client.Close()
+	crashed := len(served) > 0
+	stop()
+	if failure := <-served; failure != nil && (crashed || errors.Is(failure, errStuck)) {
+		return failed(fmt.Errorf("the coordinator: %w", failure))
+	}
+	return err
+}
+
+func ownGreeting(o *upOptions, folder clusterFolder, at clusterAddresses) string {
+	text := fmt.Sprintf("The cluster is up at %s, and you are logged in as %s.\n", at.Advertised, o.owner())
+	if *o.client != (clientOptions{}) {
+		text += "Your settings name a server or keys, which override this login: see millrace config submit.\n"
+	} else if !loginTime().IsZero() {
+		text += "Your earlier login is kept. It applies with --server, and when this command has ended.\n"
+	}
+	return text + fmt.Sprintf("  state     %s\n", folder)
+}
+
+// newOwnCoordinator makes the coordinator of `up`, on the first ports that are free.
+func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (s *server.Server, at clusterAddresses, err error) {
+	c := &o.coordinator.config
+	hasListen := c.Listen != ""
+	o.coordinator.pki = folder.keys()
+	if err := o.coordinator.finish(); err != nil {
+		return nil, at, err
+	}
+	c.Version, c.Logger, c.OpenStore = Version, logger, open.Store
+	c.Store, c.ShareStore = cmp.Or(c.Store, folder.path("store")), true // workers with the same home can read it anyway
+	exposesKeys := func(root string) bool { return isInFolder(folder.operator().Key, strings.TrimSuffix(root, ":ro")) }
+	if i := slices.IndexFunc(o.worker.DataRoots, exposesKeys); i >= 0 {
+		c.NoClientTokens = fmt.Sprintf("this cluster can't be shared, because every job can read its keys in the data root %s: "+
+			"start it with a narrower --data-root", o.worker.DataRoots[i])
+		logger.Warn(c.NoClientTokens)
+	}
+
+	host, port, _ := net.SplitHostPort(c.Listen) // finish has checked it
+	choices := [][2]string{{port, portOf(c.Gossip)}}
+	if !hasListen || port == "0" {
+		if last, err := folder.addresses(); err == nil { // workers and other people's logins still use these
+			choices = slices.Insert(choices, 0, [2]string{portOf(last.Local), last.GossipPort})
+		}
+		choices = append(choices, [2]string{"0", "0"})
+	}
+	for _, ports := range choices {
+		c.Listen, c.Gossip = net.JoinHostPort(host, ports[0]), net.JoinHostPort(host, ports[1])
+		if s, err = server.New(*c); !errors.Is(err, syscall.EADDRINUSE) {
+			break
+		}
+	}
+	if err != nil {
+		return nil, at, err
+	}
+	if host == "" || net.ParseIP(host).IsUnspecified() {
+		host = "127.0.0.1"
+	}
+	machine, _ := os.Hostname()
+	return s, clusterAddresses{Machine: machine, Local: net.JoinHostPort(host, portOf(s.ListenAddr())), Advertised: s.Addr(), GossipPort: portOf(s.GossipAddr())}, nil
+}
+
+// portOf returns the port of HOST:PORT.
+func portOf(address string) string {
+	_, port, _ := net.SplitHostPort(address)
+	return port
+}

@@ -1,0 +1,183 @@
+package cli
+
+import (
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"syscall"
+	"time"
+
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// clusterFolder holds the keys, the store and the addresses of a cluster that `up` runs. While it is
+// locked, the user's other commands take it as a login. So `up` never changes the saved login, and
+// leaves no stale one when it is killed.
+type clusterFolder string
+
+// The files in a clusterFolder.
+const (
+	clusterLockFile    = "lock"
+	clusterAddressFile = "addresses.json"
+)
+
+func (f clusterFolder) path(name string) string { return filepath.Join(string(f), name) }
+func (f clusterFolder) keys() string            { return f.path("keys") }
+
+func (f clusterFolder) operator() identity.Files {
+	return mtls.FilesIn(f.keys(), string(identity.Operator))
+}
+
+// privateFolder creates a folder in the state folder, and closes it to other users.
+func privateFolder(kind, name string) (string, error) {
+	state, err := store.StateFolder()
+	if err != nil {
+		return "", err
+	}
+	path, err := filepath.Abs(filepath.Join(state, kind, name))
+	if err == nil {
+		err = os.MkdirAll(path, 0o700)
+	}
+	if err != nil {
+		return "", err
+	}
+	return path, os.Chmod(path, 0o700)
+}
+
+// lockCluster creates and locks a cluster's folder. It uses a POSIX lock, which others can test without
+// taking it. This process must not call isUp, because closing the file again would drop the lock.
+func lockCluster(name string) (_ clusterFolder, unlock func(), err error) {
+	path, err := privateFolder(upName, name)
+	if err != nil {
+		return "", nil, usage("there is no folder for the cluster's keys and jobs: %w; set XDG_STATE_HOME", err)
+	}
+	folder := clusterFolder(path)
+	lock, err := os.OpenFile(folder.path(clusterLockFile), os.O_CREATE|os.O_RDWR, 0o600)
+	if err != nil {
+		return "", nil, failed(err)
+	}
+	err = syscall.FcntlFlock(lock.Fd(), syscall.F_SETLK, &syscall.Flock_t{Type: syscall.F_WRLCK})
+	if errors.Is(err, syscall.EAGAIN) || errors.Is(err, syscall.EACCES) {
+		lock.Close()
+		at, _ := folder.addresses()
+		return "", nil, usage("your cluster %s is already up on %s\nFor a second cluster, add --name NAME. For a second pool, also add --server %s", name, at.Machine, at.Advertised)
+	}
+	return folder, func() { os.Remove(lock.Name()); lock.Close() }, nil
+}
+
+// isUp reports whether another process runs the cluster. On a file system without locks, the lock
+// file's existence decides.
+func (f clusterFolder) isUp() bool {
+	file, err := os.Open(f.path(clusterLockFile))
+	if err != nil {
+		return false
+	}
+	defer file.Close()
+	lock := syscall.Flock_t{Type: syscall.F_RDLCK}
+	return syscall.FcntlFlock(file.Fd(), syscall.F_GETLK, &lock) != nil || lock.Type != syscall.F_UNLCK
+}
+
+// makeKeys creates the keys that are missing, and a new operator's certificate in the owner's name.
+func (f clusterFolder) makeKeys(owner string) error {
+	m := &keyMaker{folder: f.keys(), options: &certsOptions{ownerOptions: ownerOptions{valid: defaultValidity}}}
+	m.authority()
+	m.certificate(string(identity.Coordinator), identity.Coordinator)
+	m.key("gossip.key")
+	m.key("lease.key")
+	if m.err != nil {
+		return m.err
+	}
+	operator := f.operator()
+	_, _ = os.Remove(operator.Cert), os.Remove(operator.Key) // the owner's name may be "operator"
+	made, err := identity.Issue(f.keys(), owner, []identity.Role{identity.Operator}, nil, defaultValidity)
+	if err != nil {
+		return err
+	}
+	return errors.Join(os.Rename(made.Key, operator.Key), os.Rename(made.Cert, operator.Cert))
+}
+
+// clusterAddresses says where a cluster's coordinator runs, or ran last.
+type clusterAddresses struct {
+	Machine    string // its host name
+	Local      string // the HOST:PORT for clients on that machine
+	Advertised string // the HOST:PORT for other machines, which may share the home folder
+	GossipPort string
+}
+
+func (f clusterFolder) saveAddresses(at clusterAddresses) error {
+	text, err := json.Marshal(at)
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(f.path(clusterAddressFile), text, 0o600)
+}
+
+func (f clusterFolder) addresses() (at clusterAddresses, err error) {
+	text, err := os.ReadFile(f.path(clusterAddressFile))
+	if err == nil {
+		err = json.Unmarshal(text, &at)
+	}
+	return at, err
+}
+
+func (at clusterAddresses) isHere() bool {
+	machine, _ := os.Hostname()
+	return machine == at.Machine
+}
+
+// nearest returns the address that this machine dials.
+func (at clusterAddresses) nearest() string {
+	if at.isHere() {
+		return at.Local
+	}
+	return at.Advertised
+}
+
+// matches reports whether a value of --server names this coordinator.
+func (at clusterAddresses) matches(server string) bool {
+	server, _ = serverAddresses(server) // an invalid address matches nothing
+	sameMachine := gossip.HostOf(server) == at.Machine || at.isHere() && identity.IsLocal(server)
+	return sharesServer(server, at.Advertised+","+at.nearest()) || sameMachine && portOf(server) == portOf(at.Local)
+}
+
+// findOwnCluster returns the user's running cluster at the address of --server, or "" for none. Without
+// --server it returns the one that started last, unless the user has logged in elsewhere since.
+func findOwnCluster(server string) (found clusterFolder, address string) {
+	state, err := store.StateFolder()
+	if err != nil {
+		return "", ""
+	}
+	entries, _ := os.ReadDir(filepath.Join(state, upName)) // missing before the first `up`
+	latest := loginTime()
+	for _, entry := range entries {
+		folder := clusterFolder(filepath.Join(state, upName, entry.Name()))
+		at, err := folder.addresses()
+		switch started := modTime(folder.path(clusterAddressFile)); {
+		case err != nil || !folder.isUp():
+		case at.matches(server):
+			return folder, server
+		case server == "" && started.After(latest):
+			found, address, latest = folder, at.nearest(), started
+		}
+	}
+	return found, address
+}
+
+// loginTime returns the time of the last `millrace login`. It is zero without a saved login.
+func loginTime() time.Time {
+	dir, _ := loginFolder()
+	return modTime(filepath.Join(dir, loginServer))
+}
+
+// modTime returns when a file was written. It is zero for a missing file.
+func modTime(path string) time.Time {
+	info, err := os.Stat(path)
+	if err != nil {
+		return time.Time{}
+	}
+	return info.ModTime()
+}

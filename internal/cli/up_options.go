@@ -1,0 +1,195 @@
+package cli
+
+import (
+	"cmp"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/pool"
+	"github.com/millrace/millrace/worker/server"
+)
+
+const (
+	// defaultPoolMax is the default of --max.
+	defaultPoolMax = 10
+	// maxPoolWorkers is the highest --max.
+	maxPoolWorkers = 10_000
+	// poolLabel is the label that holds the name of a worker's pool.
+	poolLabel = "pool"
+)
+
+// poolName is the form of --name. It leaves room for the rest of a worker's name in a DNS label.
+var poolName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,28}[a-z0-9])?$`)
+
+// The flags of `up`. It borrows the definitions of the worker's and the coordinator's.
+var (
+	upPoolFlags   = []string{"min", "max", "idle-exit", "name"}
+	upWorkerFlags = []string{"data-root", "allow-command", "owner", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox",
+		"label", "zone", "slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir", "drain-within"}
+	upCoordinatorFlags = []string{"listen", "advertise", "store", "keep-for", "quota", "metrics"}
+
+	upFlagsInBrief = []commonFlag{
+		{"max", "the most workers at once"},
+		{"min", "keep this many workers without any job"},
+		{"data-root", "let jobs use the files below this folder"},
+		{"allow-command", "let all users run this program"},
+		{"name", "the pool's name"},
+		{"server", "only add a pool to this cluster"},
+	}
+)
+
+// upOptions are the options that all launchers share. A launcher may change them before it calls app.up.
+type upOptions struct {
+	cmd         *cobra.Command
+	name        string
+	min, max    int
+	idleExit    time.Duration
+	worker      *server.Config
+	coordinator *coordinatorOptions
+	client      *clientOptions
+
+	// These fields have no flag.
+	hosts        []string // see pool.Config.Hosts
+	keepsWorkers bool     // the workers go on when the command ends, because a successor takes them over
+}
+
+// addUpFlags adds the shared flags to a launcher's command. The command already has its own flags.
+func addUpFlags(cmd *cobra.Command) *upOptions {
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	var own []string
+	f.VisitAll(func(flag *pflag.Flag) { own = append(own, flag.Name) })
+
+	worker, coordinator := &cobra.Command{}, &cobra.Command{}
+	o := &upOptions{cmd: cmd, worker: addWorkerFlags(worker), coordinator: addCoordinatorFlags(coordinator), client: addClientFlags(cmd)}
+	f.Count(&o.min, "min", "", 0, "keep this many workers without any job")
+	f.Count(&o.max, "max", "10, or one for each host", 1, "the most workers at once")
+	f.Duration(&o.idleExit, "idle-exit", "15s; 10m for the workers of --min", time.Second, "a worker leaves after this time without a batch")
+	f.StringVar(&o.name, "name", cmd.Name(), "the pool's `name`; without --server, each name is a cluster of its own")
+	f.AddFlagSet(groupOf(worker, upWorkerFlags))
+	f.AddFlagSet(groupOf(coordinator, upCoordinatorFlags))
+	for name, text := range map[string]string{ // their defaults differ here
+		"owner":   "let this user's jobs run any program (default: you, on your own cluster without --allow-command)",
+		"sandbox": "restrict programs to the allowed files: auto, on, off (default: on with --allow-command, else auto)",
+		"listen":  "the address for clients and workers (default: " + sharedListen + ", or a free port)",
+		"store":   "where to keep jobs and results (default: a folder in $XDG_STATE_HOME/millrace/up)",
+		"server":  "start no coordinator, and add the pool to this cluster",
+	} {
+		f.Lookup(name).Usage = text
+	}
+	groupFlags(cmd, []flagGroup{
+		{"The pool", slices.Concat(own, upPoolFlags)}, {"Its workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
+		{"Join a cluster that exists", clientFlags}, {"Other flags", []string{"help"}},
+	})
+	return o
+}
+
+// joins reports whether the pool joins a cluster that exists. MILLRACE_SERVER and the config file are
+// meant for clients, and don't count.
+func (o *upOptions) joins() bool { return o.cmd.Flags().Changed("server") }
+
+// finish checks the options, and fills in defaults. It may be called again.
+func (o *upOptions) finish() error {
+	o.max = cmp.Or(o.max, len(o.hosts), max(defaultPoolMax, o.min))
+	if len(o.hosts) > 0 {
+		o.max = min(o.max, len(o.hosts))
+	}
+	_, hasPoolLabel := o.worker.Labels[poolLabel]
+	switch {
+	case !poolName.MatchString(o.name):
+		return usage("--name %.80q: use up to 30 lower-case letters, digits and hyphens, as in gpu-2", o.name)
+	case o.min > o.max:
+		return usage("--min is %d, but the pool has at most %d workers (--max)", o.min, o.max)
+	case o.max > maxPoolWorkers:
+		return usage("--max: a pool has at most %d workers", maxPoolWorkers)
+	case hasPoolLabel:
+		return usage("the label %s holds the pool's name: set it with --name", poolLabel)
+	}
+	unused, when := clientFlags, "without"
+	if o.joins() {
+		unused, when = upCoordinatorFlags, "with"
+	}
+	if i := slices.IndexFunc(unused, o.cmd.Flags().Changed); i >= 0 {
+		return usage("--%s has no effect %s --server: leave it out", unused[i], when)
+	}
+	return o.makePathsAbsolute()
+}
+
+// makePathsAbsolute resolves the workers' paths here, because they start in another folder.
+func (o *upOptions) makePathsAbsolute() (err error) {
+	absolute := func(given string) string {
+		path := strings.TrimSuffix(given, ":ro")
+		if path == "" {
+			return given
+		}
+		resolved, failure := location.Abs(path)
+		err = cmp.Or(err, failure)
+		return resolved + given[len(path):]
+	}
+	w := o.worker
+	w.TempDir, w.Programs.Cache = absolute(w.TempDir), absolute(w.Programs.Cache)
+	for _, paths := range [][]string{w.DataRoots, w.Programs.Read} {
+		for i, path := range paths {
+			paths[i] = absolute(path)
+		}
+	}
+	for name, path := range w.PythonEnvs {
+		if strings.HasPrefix(path, ".") || strings.Contains(path, "/") { // a bare name may be on the worker's PATH
+			w.PythonEnvs[name] = absolute(path)
+		}
+	}
+	return err
+}
+
+// owner returns the name under which the user is logged in to a new cluster.
+func (o *upOptions) owner() string {
+	return cmp.Or(o.worker.Owner, strings.ReplaceAll(loginName(), `\`, "-"), "owner")
+}
+
+// trust lets the cluster's owner run any program, unless --allow-command says which ones are allowed.
+// The workers check each job's user, so a person who is admitted later gains nothing from this.
+func (o *upOptions) trust(owner string) {
+	w := o.worker
+	if len(w.AllowCommands) > 0 {
+		return
+	}
+	if w.Owner = cmp.Or(w.Owner, owner); w.Owner != "" {
+		w.Programs.Sandbox = cmp.Or(w.Programs.Sandbox, box.Auto)
+	}
+}
+
+// args returns the named flags as arguments for another process. It leaves out those with their defaults.
+func (o *upOptions) args(names ...[]string) (args []string) {
+	groupOf(o.cmd, slices.Concat(names...)).VisitAll(func(f *pflag.Flag) {
+		if value := f.Value.String(); value != f.DefValue {
+			args = append(args, "--"+f.Name+"="+value)
+		}
+	})
+	return args
+}
+
+func (o *upOptions) poolConfig(id string) pool.Config {
+	kind := &pb.WorkerKind{Labels: map[string]string{poolLabel: o.name}, Slots: uint32(o.worker.Slots)}
+	maps.Copy(kind.Labels, o.worker.Labels)
+	switch devices := o.worker.GPUDevices; devices {
+	case "", "all": // the coordinator learns the number from the first worker
+	case "none":
+		kind.Gpus = new(uint32(0))
+	default:
+		kind.Gpus = new(uint32(strings.Count(devices, ",") + 1))
+	}
+	return pool.Config{
+		Name: o.name, ID: id, Launcher: o.cmd.Name(), Kind: kind, Min: o.min, Max: o.max, Hosts: o.hosts, IdleExit: o.idleExit,
+		Args: append(o.args(upWorkerFlags), "--label="+poolLabel+"="+o.name),
+	}
+}

@@ -1,0 +1,263 @@
+package pool
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+// This file has all of the pool's decisions. It does no I/O, and the time is an argument.
+
+const (
+	// The pause after a failed start doubles from firstPause to longestPause. A broken worker is thus
+	// started five times in the first five minutes.
+	firstPause, longestPause = 10 * time.Second, 10 * time.Minute
+	// longestTrial bounds state.trial.
+	longestTrial = 30 * time.Second
+	// The allocations are listed often after a change, and ever more seldom while nothing happens.
+	listOften, listSeldom = 2 * time.Second, 30 * time.Second
+	// listLag is how long a new allocation may be missing from the list.
+	listLag = 10 * time.Second
+	// slowHost is how long a host may take to attach before the next host is tried too.
+	slowHost = 5 * time.Second
+	// lostAfter is how long a worker may be detached before it is replaced.
+	lostAfter = 30 * time.Second
+	// recovery is how long nothing is cancelled after an outage. A new leader wants too few workers
+	// at first, and a place in a queue is valuable.
+	recovery = 15 * time.Second
+)
+
+// state is the pool's memory. A new process rebuilds all but the pauses from one list and one answer.
+type state struct {
+	min, max int
+	// trial is how long a worker must stay attached for its start to count as a success.
+	trial time.Duration
+
+	sites    []*site
+	members  []*member // oldest first
+	wanted   int
+	attached map[string]bool
+
+	listedAt, changedAt, outageAt time.Time
+}
+
+// site is a host, or the whole cluster manager. A failed start pauses only its own site.
+type site struct {
+	host     string
+	pause    time.Duration // 0 if the last start has succeeded
+	failedAt time.Time
+	failure  string
+}
+
+// member is an allocation that has not ended.
+type member struct {
+	Allocation // its ID is empty until it is listed
+	start
+	startedAt           time.Time
+	firstSeen, lastSeen time.Time // as an attached worker
+	// onTrial means that its end would be a failed start.
+	onTrial bool
+}
+
+// start is the order to start a worker.
+type start struct {
+	site   *site
+	forMin bool // the worker is one of the pool's minimum
+}
+
+func newState(c Config) *state {
+	// A healthy worker stays for at least its idle time.
+	s := &state{min: c.Min, max: c.Max, trial: min(c.idleExit(false)*3/4-round, longestTrial)}
+	for _, host := range c.Hosts {
+		s.sites = append(s.sites, &site{host: host})
+	}
+	if len(s.sites) == 0 {
+		s.sites = []*site{{}}
+	}
+	return s
+}
+
+// answered records the coordinator's answer.
+func (s *state) answered(now time.Time, wanted int, workers []string) {
+	attached := make(map[string]bool, len(workers))
+	for _, name := range workers {
+		attached[name] = true
+	}
+	for _, m := range s.members {
+		if attached[m.Worker] {
+			s.seen(now, m)
+		} else if s.attached[m.Worker] || m.State == Pending && wanted < s.wanted {
+			s.changedAt = now // the allocation may have ended, or may have to be cancelled
+		}
+	}
+	s.wanted, s.attached = wanted, attached
+}
+
+// seen records that a worker is attached. A success ends the pause if the start followed the failure.
+func (s *state) seen(now time.Time, m *member) {
+	m.State, m.firstSeen, m.lastSeen = Running, cmp.Or(m.firstSeen, now), now
+	if now.Sub(m.firstSeen) < s.trial {
+		return
+	}
+	if m.onTrial = false; m.startedAt.After(m.site.failedAt) {
+		m.site.pause = 0
+	}
+}
+
+// unanswered records an outage of the coordinator. Workers that end because of it are not to blame.
+func (s *state) unanswered(now time.Time) {
+	s.outageAt, s.changedAt = now, now
+	for _, m := range s.members {
+		m.onTrial = false
+	}
+}
+
+// listIsDue reports whether the allocations should be listed.
+func (s *state) listIsDue(now time.Time) bool {
+	every := min(max(now.Sub(s.changedAt)/4, listOften), listSeldom)
+	return now.Sub(s.listedAt) >= every
+}
+
+// listed records the launcher's list. It adopts the allocations of an earlier process.
+func (s *state) listed(now time.Time, list []Allocation) {
+	s.listedAt = now
+	unknown := make(map[string]Allocation, len(list))
+	for _, a := range list {
+		unknown[a.Worker] = a
+	}
+	for _, m := range s.members {
+		if a, ok := unknown[m.Worker]; ok {
+			m.Allocation = a
+		} else if m.ID != "" || now.Sub(m.startedAt) >= listLag {
+			m.State, m.Reason = Ended, ""
+		}
+		delete(unknown, m.Worker)
+		if m.State == Ended && m.onTrial {
+			m.site.failed(now, m.startedAt, cmp.Or(m.Reason, "it ended without a message"))
+		}
+	}
+	s.members = slices.DeleteFunc(s.members, func(m *member) bool { return m.State == Ended })
+	for _, a := range list {
+		if _, ok := unknown[a.Worker]; ok && a.State != Ended {
+			s.members = append(s.members, &member{Allocation: a, start: start{s.siteOfAdopted(), s.lacksMin()}})
+			delete(unknown, a.Worker)
+		}
+	}
+}
+
+// siteOfAdopted returns the site of an allocation that the pool doesn't remember. Among several hosts
+// it is unknown, and the allocation blocks none of them.
+func (s *state) siteOfAdopted() *site {
+	if len(s.sites) > 1 {
+		return &site{}
+	}
+	return s.sites[0]
+}
+
+// failed records a failed start. Workers that were started together lengthen the pause only once.
+func (t *site) failed(now, startedAt time.Time, reason string) {
+	t.failure = reason
+	if startedAt.After(t.failedAt) {
+		t.failedAt, t.pause = now, min(max(2*t.pause, firstPause), longestPause)
+	}
+}
+
+// started records that the launcher has accepted a worker.
+func (s *state) started(now time.Time, order start, worker string) {
+	s.changedAt = now
+	s.members = append(s.members, &member{Allocation: Allocation{Worker: worker}, start: order, startedAt: now, onTrial: true})
+}
+
+// cancelled forgets an allocation. If it has begun to run after all, the next list brings it back.
+func (s *state) cancelled(a Allocation) {
+	s.members = slices.DeleteFunc(s.members, func(m *member) bool { return m.Worker == a.Worker })
+}
+
+// nextStart decides whether to start one more worker. It prefers the site that has failed least.
+func (s *state) nextStart(now time.Time) (_ start, ok bool) {
+	all := len(s.attached) + s.count(func(m *member) bool { return !s.attached[m.Worker] })
+	if s.supply(now) >= s.wanted || all >= s.max {
+		return start{}, false
+	}
+	var best *site
+	for _, t := range s.sites {
+		if (best == nil || t.pause < best.pause) && s.isOpen(now, t) {
+			best = t
+		}
+	}
+	return start{best, s.lacksMin()}, best != nil
+}
+
+// isOpen reports whether a site can take one more worker.
+func (s *state) isOpen(now time.Time, t *site) bool {
+	switch {
+	case now.Sub(t.failedAt) < t.pause:
+		return false
+	case t.host != "":
+		return s.count(func(m *member) bool { return m.site == t }) == 0
+	case t.pause > 0: // one worker at a time, until one passes its trial
+		return s.count(func(m *member) bool { return m.startedAt.After(t.failedAt) }) == 0
+	}
+	// One worker goes first. It must be seen twice, because a coordinator may accept and then refuse it.
+	return len(s.members) == 0 || s.count(func(m *member) bool { return m.lastSeen.After(m.firstSeen) }) > 0
+}
+
+// surplus returns the pending allocations to cancel, newest first. It needs a fresh list.
+func (s *state) surplus(now time.Time) (cancel []Allocation) {
+	if now.Sub(s.outageAt) < recovery {
+		return nil
+	}
+	extra := s.supply(now) - s.wanted
+	for _, m := range slices.Backward(s.members) {
+		canCancel := m.State == Pending && m.ID != "" && !s.attached[m.Worker]
+		if canCancel && len(cancel) < extra {
+			cancel = append(cancel, m.Allocation)
+		}
+	}
+	return cancel
+}
+
+// supply counts the workers that are attached, or can be expected to attach.
+func (s *state) supply(now time.Time) int {
+	return len(s.attached) + s.count(func(m *member) bool {
+		switch {
+		case s.attached[m.Worker]:
+			return false
+		case !m.lastSeen.IsZero():
+			return now.Sub(m.lastSeen) < lostAfter
+		}
+		return m.site.host == "" || now.Sub(m.startedAt) < slowHost
+	})
+}
+
+// pending counts the workers that have not attached yet.
+func (s *state) pending() int {
+	return s.count(func(m *member) bool { return m.firstSeen.IsZero() && !s.attached[m.Worker] })
+}
+
+func (s *state) lacksMin() bool { return s.count(func(m *member) bool { return m.forMin }) < s.min }
+
+func (s *state) count(matches func(*member) bool) (n int) {
+	for _, m := range s.members {
+		if matches(m) {
+			n++
+		}
+	}
+	return n
+}
+
+// reason says why workers don't start: the oldest reason of the queue, and each site's failure.
+func (s *state) reason() string {
+	var reasons []string
+	if i := slices.IndexFunc(s.members, func(m *member) bool { return m.State == Pending && m.Reason != "" }); i >= 0 {
+		reasons = append(reasons, s.members[i].Reason)
+	}
+	for _, t := range s.sites {
+		if t.pause > 0 {
+			reasons = append(reasons, fmt.Sprintf("%s failed to start (next try after %s): %s", cmp.Or(t.host, "a worker"), t.pause, t.failure))
+		}
+	}
+	return strings.Join(reasons, "; ")
+}

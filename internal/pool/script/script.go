@@ -1,0 +1,119 @@
+// Package script makes a user's program the launcher of a pool. It decides how the program is called, and
+// how its output is read. docs/reference/pools.md describes both for the program's author.
+package script
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/millrace/millrace/internal/pool"
+)
+
+const (
+	// maxOutputBytes bounds each output of one call.
+	maxOutputBytes = 4 << 20
+	// outputWait is how long a process that the script has left behind may keep the outputs open.
+	outputWait = 5 * time.Second
+)
+
+// Launcher calls a script. It is also the place of the pool's token.
+type Launcher struct {
+	pool.TokenFile
+	script, program string
+	id, folder      string
+}
+
+// New returns the launcher of the pool with an ID and a private folder.
+func New(script, id, folder string) (*Launcher, error) {
+	if _, err := exec.LookPath(script); err != nil {
+		return nil, fmt.Errorf("the launcher can't be run: %w; name an executable file, as in ./launcher", err)
+	}
+	program, err := os.Executable()
+	return &Launcher{pool.TokenFile(filepath.Join(folder, "token")), script, program, id, folder}, err
+}
+
+// Start calls `SCRIPT start NAME COMMAND…`.
+func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
+	_, err := l.call(ctx, slices.Concat([]string{"start", w.Name, l.program, "worker", "--token=" + string(l.TokenFile)}, w.Args)...)
+	return err
+}
+
+// List calls `SCRIPT list`.
+func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
+	text, err := l.call(ctx, "list")
+	if err != nil {
+		return nil, err
+	}
+	return parseList(text, l.id)
+}
+
+// Cancel calls `SCRIPT cancel ID`.
+func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
+	_, err := l.call(ctx, "cancel", a.ID)
+	return err
+}
+
+var states = map[string]pool.State{"pending": pool.Pending, "running": pool.Running, "ended": pool.Ended}
+
+// parseList reads the output of `list`. It skips the names of other pools and jobs, so that those are
+// never cancelled.
+func parseList(text, id string) (list []pool.Allocation, err error) {
+	for line := range strings.Lines(text) {
+		words := strings.Fields(line)
+		if len(words) == 0 {
+			continue
+		}
+		state, known := pool.Pending, false
+		if len(words) >= 3 {
+			state, known = states[words[2]]
+		}
+		if !known {
+			return nil, fmt.Errorf("the launcher printed %.200q, but a line must be: ID NAME pending|running|ended [REASON]", strings.TrimSpace(line))
+		}
+		if strings.HasPrefix(words[1], id+"-") {
+			list = append(list, pool.Allocation{ID: words[0], Worker: words[1], State: state, Reason: strings.Join(words[3:], " ")})
+		}
+	}
+	return list, nil
+}
+
+// call runs the script, and returns its output. An error has the last line of its standard error.
+func (l *Launcher) call(ctx context.Context, args ...string) (string, error) {
+	var stdout, stderr output
+	cmd := exec.CommandContext(ctx, l.script, args...)
+	cmd.Env = append(os.Environ(), "POOL_ID="+l.id, "POOL_FOLDER="+l.folder, "POOL_TOKEN_FILE="+string(l.TokenFile))
+	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = &stdout, &stderr, outputWait
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // Ctrl-C is for the pool, which drains the workers
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	err := cmd.Run()
+	if err == nil || errors.Is(err, exec.ErrWaitDelay) && args[0] == "start" {
+		return string(stdout.text), nil
+	}
+	message := strings.TrimSpace(string(stderr.text))
+	lastLine := message[strings.LastIndexByte(message, '\n')+1:]
+	return "", fmt.Errorf("%s %s: %s", l.script, args[0], cmp.Or(lastLine, cmp.Or(stdout.err, ctx.Err(), err).Error()))
+}
+
+// output collects up to maxOutputBytes.
+type output struct {
+	text []byte
+	err  error
+}
+
+func (o *output) Write(p []byte) (int, error) {
+	if len(o.text)+len(p) > maxOutputBytes {
+		o.err = fmt.Errorf("it printed more than %d bytes", maxOutputBytes)
+		return 0, o.err
+	}
+	o.text = append(o.text, p...)
+	return len(p), nil
+}

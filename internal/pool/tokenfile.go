@@ -1,0 +1,28 @@
+package pool
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+)
+
+// TokenFile is the path of a TokenPlace that only its owner can read.
+type TokenFile string
+
+// PutToken replaces the file atomically.
+func (f TokenFile) PutToken(_ context.Context, token string) error {
+	next, err := os.CreateTemp(filepath.Dir(string(f)), ".token-")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(next.Name())
+	_, err = next.WriteString(token + "\n")
+	if err = errors.Join(err, next.Close()); err != nil {
+		return err
+	}
+	return os.Rename(next.Name(), string(f))
+}
+
+// Close removes the file.
+func (f TokenFile) Close() error { return os.Remove(string(f)) }

@@ -66,7 +66,7 @@
 //   - Which outputs does a batch read? inputs in reads.go.
 //   - When are a stage's outputs deleted? release in state/graph.go, dropReleased in reads.go.
 //   - Which user and job get the next slot? servedBefore in shares.go.
-//   - Which jobs does a worker look at? acquirePool in pools.go, turns in shares.go.
+//   - Which jobs does a worker look at? acquireGroup in groups.go, turns in shares.go.
 //   - Which worker is served first? Demand in workers/demand.go.
 //   - When is a batch preempted? mustYield in preempt.go.
 //   - How long may an attempt take? timeout in timeout.go.

@@ -103,7 +103,7 @@ func (l *Ledger) occupied(w *workers.Worker) bool {
 // canRun returns why a worker can't run a batch even with a free slot, or why.Nothing.
 func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 	k := t.work
-	if r := k.pool.missing(w); r.Kind != why.Nothing {
+	if r := k.group.missing(w); r.Kind != why.Nothing {
 		return r
 	}
 	if x := k.excluded.find(w, l.now); x != nil {

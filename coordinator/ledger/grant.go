@@ -17,7 +17,7 @@ import (
 // workerLoad is the ledger's scheduling state for one worker. Its leases are in grant order.
 type workerLoad struct {
 	leases      []*lease
-	pools       []*pool   // that the worker is a member of
+	groups      []*group  // that the worker is a member of
 	due         plan.Time // the time of its next timer
 	reservation reservation
 	awaited     awaited

@@ -50,7 +50,7 @@ type work struct {
 	job        *job
 	stage      int
 	kind       plan.Kind
-	pool       *pool
+	group      *group
 	needs      needs.Sum // of each lease
 	durable    *state.Stage
 	plan       *pb.StagePlan // nil for planning
@@ -171,7 +171,7 @@ func (l *Ledger) beginWork(j *job) {
 	}
 	k.callPace.Calls = k.calls()
 	l.packInputs(k)
-	k.pool = l.acquirePool(k)
+	k.group = l.acquireGroup(k)
 	if j.work != nil {
 		l.endWork(j)
 	}
@@ -204,7 +204,7 @@ func (l *Ledger) beginWork(j *job) {
 // endWork releases what the job's current stage holds in the ledger.
 func (l *Ledger) endWork(j *job) {
 	l.endProcesses(j.work)
-	l.releasePool(j.work.pool)
+	l.releaseGroup(j.work.group)
 	delete(l.excluding, j.ID)
 }
 
@@ -239,7 +239,7 @@ func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
 // requeue puts a job into the right queue, or takes it out. Call it after any change to the job.
 func (l *Ledger) requeue(j *job) {
 	ready := l.jobs[j.ID] == j && l.jobBlocked(j).Kind == why.Nothing && j.hasLeasable(l)
-	if j.queue != nil && (!ready || j.queue.pool != j.work.pool) {
+	if j.queue != nil && (!ready || j.queue.group != j.work.group) {
 		l.dequeue(j)
 	}
 	if ready && j.queue == nil {

@@ -33,7 +33,7 @@ type Ledger struct {
 
 	jobs       map[plan.JobID]*job // live jobs
 	users      map[string]*user
-	pools      map[string]*pool
+	groups     map[string]*group
 	waiting    []*share            // shares with queued jobs
 	candidates heapOf[*job]        // scratch space of turns
 	excluding  map[plan.JobID]bool // jobs whose current stage has excluded a worker
@@ -79,7 +79,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 		cfg: cfg, state: s, log: log, term: term, now: at, expiry: plan.Never,
 		fleet: workers.New(cfg.Fleet), loads: map[*workers.Worker]*workerLoad{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
 		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{},
-		pools: map[string]*pool{}, excluding: map[plan.JobID]bool{}, memory: newMemoryUse(0), readers: map[plan.JobID]int{},
+		groups: map[string]*group{}, excluding: map[plan.JobID]bool{}, memory: newMemoryUse(0), readers: map[plan.JobID]int{},
 	}
 	l.timers.less, l.candidates.less = timer.before, l.servedBefore
 	for _, id := range s.Workers {

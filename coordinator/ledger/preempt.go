@@ -88,7 +88,7 @@ func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 		return t != nil && slices.Contains([]why.Kind{why.Busy, why.FewSlots}, l.fit(t, w).Kind)
 	}
 	return slices.ContainsFunc(s.queues, func(q *queue) bool {
-		return q.pool.missing(w).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)
+		return q.group.missing(w).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)
 	})
 }
 

@@ -109,8 +109,8 @@ func (h *workerLoad) gpuUsage() (used needs.Usage, shared map[*work]needs.Device
 	return used, shared
 }
 
-// leasesAtOnce returns how many leases of a pool's stages a worker can run.
-func (p *pool) leasesAtOnce(w *workers.Worker) int {
+// leasesAtOnce returns how many leases of a group's stages a worker can run.
+func (p *group) leasesAtOnce(w *workers.Worker) int {
 	n := w.Slots / p.needs.Slots(w.Slots)
 	if p.needs.GPUs > 0 {
 		return min(n, p.needs.GPUs.FitsInto(w.GPUs))

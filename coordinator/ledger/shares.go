@@ -42,11 +42,11 @@ type share struct {
 	owed      bool      // a slot was taken for it, and it has had no lease since
 }
 
-// queue holds the jobs of a share that have a batch for the same pool, by virtual time.
+// queue holds the jobs of a share that have a batch for the same group, by virtual time.
 type queue struct {
 	heapOf[*job]
 	share *share
-	pool  *pool
+	group *group
 }
 
 // shareFor returns the share of a new job, and creates it and its user if necessary.
@@ -114,7 +114,7 @@ func (l *Ledger) servedBefore(a, b *job) bool {
 func (l *Ledger) turns(w *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
 		next := &l.candidates
-		for _, p := range l.loads[w].pools {
+		for _, p := range l.loads[w].groups {
 			for _, q := range p.queues {
 				if !q.share.user.full() {
 					heap.Push(next, q.list[0])
@@ -132,9 +132,9 @@ func (l *Ledger) turns(w *workers.Worker) iter.Seq[*job] {
 	}
 }
 
-// servable reports whether the share has a queued job whose pool has a worker.
+// servable reports whether the share has a queued job whose group has a worker.
 func (s *share) servable() bool {
-	return slices.ContainsFunc(s.queues, func(q *queue) bool { return len(q.pool.members) > 0 })
+	return slices.ContainsFunc(s.queues, func(q *queue) bool { return len(q.group.members) > 0 })
 }
 
 // hasDemand reports whether any queued job could use a free slot.
@@ -147,7 +147,7 @@ func (l *Ledger) hasDemand() bool {
 func (s *share) clockFor(j *job) float64 {
 	clock := s.clock
 	for _, q := range s.queues {
-		if len(q.pool.labels) > 0 && maps.Equal(q.pool.labels, j.work.pool.labels) {
+		if len(q.group.labels) > 0 && maps.Equal(q.group.labels, j.work.group.labels) {
 			clock = min(clock, q.list[0].virtualTime)
 		}
 	}
@@ -155,7 +155,7 @@ func (s *share) clockFor(j *job) float64 {
 }
 
 func (l *Ledger) enqueue(j *job) {
-	s, p := j.share, j.work.pool
+	s, p := j.share, j.work.group
 	if len(s.queues) == 0 {
 		l.waiting = append(l.waiting, s)
 	}
@@ -163,7 +163,7 @@ func (l *Ledger) enqueue(j *job) {
 		l.startWait(s)
 	}
 	j.virtualTime, j.waitingSince = max(j.virtualTime, s.clockFor(j)), l.now
-	if i := slices.IndexFunc(s.queues, func(q *queue) bool { return q.pool == p }); i >= 0 {
+	if i := slices.IndexFunc(s.queues, func(q *queue) bool { return q.group == p }); i >= 0 {
 		j.queue = s.queues[i]
 	} else {
 		j.queue = &queue{heapOf[*job]{less: l.candidates.less, moved: func(j *job, i int) { j.index = i }}, s, p}
@@ -184,7 +184,7 @@ func (l *Ledger) dequeue(j *job) {
 	heap.Remove(q, j.index)
 	j.queue = nil
 	if q.Len() == 0 {
-		s.queues, q.pool.queues = without(s.queues, q), without(q.pool.queues, q)
+		s.queues, q.group.queues = without(s.queues, q), without(q.group.queues, q)
 	}
 	if len(s.queues) == 0 {
 		l.waiting = without(l.waiting, s)

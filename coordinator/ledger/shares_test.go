@@ -13,7 +13,7 @@ import (
 )
 
 // A worker is offered exactly the jobs that it can run, by priority and then by virtual time.
-func TestTurnsSkipOtherPools(t *testing.T) {
+func TestTurnsSkipOtherGroups(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	l := New(DefaultConfig(), state.New(), 1, 1, 0)
 	processors := []string{"sql", "python", "command:wc", "function:f"}
@@ -41,7 +41,7 @@ func TestTurnsSkipOtherPools(t *testing.T) {
 	for id := range plan.JobID(500) {
 		l.Step(0, 0, JobCancelled{Job: id + 1})
 	}
-	if left := len(l.pools) + len(l.waiting) + len(l.loads[l.fleet.Get("w")].pools); left > 0 {
-		t.Errorf("%d pools or shares outlive their jobs", left)
+	if left := len(l.groups) + len(l.waiting) + len(l.loads[l.fleet.Get("w")].groups); left > 0 {
+		t.Errorf("%d groups or shares outlive their jobs", left)
 	}
 }

@@ -42,7 +42,7 @@ func (l *Ledger) Wanted(at plan.Time) int {
 // help.
 func (l *Ledger) wants(j *job, at plan.Time) float64 {
 	heldBack := j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration())
-	needsOtherKind := !j.work.pool.hadMember && l.fleet.Attached() > 0
+	needsOtherKind := !j.work.group.hadMember && l.fleet.Attached() > 0
 	if heldBack || needsOtherKind {
 		return 0
 	}

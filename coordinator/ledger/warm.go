@@ -63,7 +63,7 @@ func (l *Ledger) endProcesses(k *work) {
 	if !k.job.Phase.Over() { // JobEnded includes it
 		l.order(StageEnded{k.job.ID, k.stage})
 	}
-	for _, w := range k.pool.members {
+	for _, w := range k.group.members {
 		h := l.loads[w]
 		h.idle = slices.DeleteFunc(h.idle, func(p idleProcess) bool { return p.work == k })
 	}

@@ -26,7 +26,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); !known || owner != e.Certificate {
 		l.record(&facts.WorkerJoined{Worker: string(w.Worker), Certificate: e.Certificate})
 	}
-	l.joinPools(w)
+	l.joinGroups(w)
 	a := Attached{Worker: w.Worker, Session: w.Session, Term: l.term, Lease: l.cfg.Fleet.Lease, Heartbeat: w.Heartbeat}
 	held := make(map[plan.Fence]bool, len(e.Leases)+len(e.Outcomes))
 	for _, h := range e.Leases {
@@ -212,7 +212,7 @@ func (l *Ledger) forgetWorker(w *workers.Worker) {
 	if h := l.loads[w]; h != nil && h.reservation.job != nil {
 		l.unreserve(h.reservation.job)
 	}
-	l.leavePools(w)
+	l.leaveGroups(w)
 	delete(l.loads, w)
 	l.fleet.Forget(w)
 	l.stopAwaiting(w.Worker)

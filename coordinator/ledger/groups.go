@@ -12,9 +12,9 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// pool is the set of workers that have certain labels, GPUs and processors. Stages with the same
-// requirements share a pool, and a worker looks only at the queues of its own pools.
-type pool struct {
+// group is the set of workers that have certain labels, GPUs and processors. Stages with the same
+// requirements share a group, and a worker looks only at the queues of its own groups.
+type group struct {
 	key        string
 	labels     map[string]string
 	labelKeys  []string // sorted
@@ -22,7 +22,7 @@ type pool struct {
 	needs      needs.Sum
 	members    []*workers.Worker // in no order
 	queues     []*queue          // non-empty ones, in no order
-	stages     int               // how many stages use the pool
+	stages     int               // how many stages use the group
 	hadMember  bool
 	slots      int    // of the members that are ready
 	slotsAt    uint64 // the cluster's version when slots was counted
@@ -35,16 +35,16 @@ const (
 )
 
 // missing returns the first requirement that the worker lacks, if any.
-func (p *pool) missing(w *workers.Worker) why.Reason {
-	for _, key := range p.labelKeys {
-		if value, has := w.Labels[key]; !has || value != p.labels[key] {
-			return why.Reason{Kind: why.LacksLabel, Name: key + "=" + p.labels[key]}
+func (g *group) missing(w *workers.Worker) why.Reason {
+	for _, key := range g.labelKeys {
+		if value, has := w.Labels[key]; !has || value != g.labels[key] {
+			return why.Reason{Kind: why.LacksLabel, Name: key + "=" + g.labels[key]}
 		}
 	}
-	if n := p.needs.GPUs.Devices(); w.GPUs < n {
+	if n := g.needs.GPUs.Devices(); w.GPUs < n {
 		return why.Reason{Kind: why.LacksGPUs, Name: why.Count(n, "GPU", "GPUs")}
 	}
-	for _, want := range p.processors {
+	for _, want := range g.processors {
 		if !slices.Contains(w.Processors, want) && !(strings.HasPrefix(want, program) && slices.Contains(w.Processors, anyProgram)) {
 			return why.Reason{Kind: why.LacksProcessor, Name: want}
 		}
@@ -52,60 +52,60 @@ func (p *pool) missing(w *workers.Worker) why.Reason {
 	return why.Reason{}
 }
 
-// acquirePool returns the pool for a stage, and creates it if necessary.
-func (l *Ledger) acquirePool(k *work) *pool {
+// acquireGroup returns the group for a stage, and creates it if necessary.
+func (l *Ledger) acquireGroup(k *work) *group {
 	labels, processors := needs.Union(k.needs.Labels, k.job.Settings.Labels), k.job.Settings.Requires
 	if k.plan != nil {
 		processors = k.plan.Requires
 	}
 	key := fmt.Sprintf("%q%q%d %d", labels, processors, k.needs.CPUs, k.needs.GPUs)
-	p := l.pools[key]
-	if p == nil {
-		p = &pool{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors, needs: k.needs}
-		l.pools[key] = p
+	g := l.groups[key]
+	if g == nil {
+		g = &group{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors, needs: k.needs}
+		l.groups[key] = g
 		for w, h := range l.loads {
-			p.admit(w, h)
+			g.admit(w, h)
 		}
 	}
-	p.stages++
-	return p
+	g.stages++
+	return g
 }
 
-// releasePool deletes a pool when its last stage has ended.
-func (l *Ledger) releasePool(p *pool) {
-	if p.stages--; p.stages > 0 {
+// releaseGroup deletes a group when its last stage has ended.
+func (l *Ledger) releaseGroup(g *group) {
+	if g.stages--; g.stages > 0 {
 		return
 	}
-	delete(l.pools, p.key)
-	for _, w := range p.members {
+	delete(l.groups, g.key)
+	for _, w := range g.members {
 		h := l.loads[w]
-		h.pools = without(h.pools, p)
+		h.groups = without(h.groups, g)
 	}
 }
 
 // admit adds the worker if it meets the requirements. A worker's labels are unknown until it has
 // attached to this leader.
-func (p *pool) admit(w *workers.Worker, h *workerLoad) {
-	if w.Session != 0 && p.missing(w).Kind == why.Nothing {
-		p.members, p.hadMember = append(p.members, w), true
-		h.pools = append(h.pools, p)
+func (g *group) admit(w *workers.Worker, h *workerLoad) {
+	if w.Session != 0 && g.missing(w).Kind == why.Nothing {
+		g.members, g.hadMember = append(g.members, w), true
+		h.groups = append(h.groups, g)
 	}
 }
 
-// joinPools puts a worker that has attached into its pools. Its labels may have changed.
-func (l *Ledger) joinPools(w *workers.Worker) {
-	l.leavePools(w)
-	for _, p := range l.pools {
-		p.admit(w, l.loads[w])
+// joinGroups puts a worker that has attached into its groups. Its labels may have changed.
+func (l *Ledger) joinGroups(w *workers.Worker) {
+	l.leaveGroups(w)
+	for _, g := range l.groups {
+		g.admit(w, l.loads[w])
 	}
 }
 
-func (l *Ledger) leavePools(w *workers.Worker) {
+func (l *Ledger) leaveGroups(w *workers.Worker) {
 	h := l.loadOf(w)
-	for _, p := range h.pools {
-		p.members = without(p.members, w)
+	for _, g := range h.groups {
+		g.members = without(g.members, w)
 	}
-	h.pools, h.idle = nil, nil
+	h.groups, h.idle = nil, nil
 }
 
 // slotsFor counts the batches of a stage that could run at once. The result is at least 1.
@@ -113,20 +113,20 @@ func (l *Ledger) slotsFor(k *work) int {
 	if k.shared() {
 		return k.concurrency()
 	}
-	p := k.pool
-	if p.slotsAt != l.fleet.Version {
-		p.slots, p.slotsAt = 0, l.fleet.Version
-		for _, w := range p.members {
+	g := k.group
+	if g.slotsAt != l.fleet.Version {
+		g.slots, g.slotsAt = 0, l.fleet.Version
+		for _, w := range g.members {
 			if w.Ready() {
-				p.slots += p.leasesAtOnce(w)
+				g.slots += g.leasesAtOnce(w)
 			}
 		}
 	}
-	slots := p.slots
+	slots := g.slots
 	for i := range k.excluded {
 		x := &k.excluded[i]
 		if w := l.fleet.Get(x.worker); w != nil && w.Ready() && x.applies(w, l.now) {
-			slots -= p.leasesAtOnce(w)
+			slots -= g.leasesAtOnce(w)
 		}
 	}
 	if limit := k.concurrency(); limit > 0 {

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/internal/needs"
 )
 
 // Limits and defaults of operators' requests.
@@ -31,35 +32,22 @@ type fleetService struct {
 
 // ListWorkers lists all workers that the coordinator or gossip knows.
 func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
+	if err := checkKind(r.GetKind()); err != nil {
+		return nil, err
+	}
 	l, err := s.c.leading(ctx)
 	if err != nil {
 		return nil, err
 	}
 	return query(ctx, l, r.GetAllowStale(), func() (*pb.ListWorkersResponse, error) {
-		list := &pb.ListWorkersResponse{}
-		workers := l.ledger.Workers(l.now)
-		for _, v := range workers {
+		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools()}
+		for _, v := range l.ledger.Workers(l.now) {
 			list.Workers = append(list.Workers, l.worker(v))
 		}
-		slots, count := l.wanted(workers)
+		slots, count := l.ledger.Wanted(r.GetKind(), l.now)
 		list.WantedSlots, list.WantedWorkers = uint32(slots), uint32(count)
 		return list, nil
 	})
-}
-
-// wanted returns how many slots the cluster needs, and how many workers of average size that is.
-func (l *leader) wanted(now []why.Worker) (slots, workers int) {
-	slots = l.ledger.Wanted(l.now)
-	have, attached := 0, 0
-	for _, v := range now {
-		if v.Attached {
-			have, attached = have+v.Slots, attached+1
-		}
-	}
-	if attached == 0 {
-		return slots, min(slots, 1) // their size is unknown until one attaches
-	}
-	return slots, (slots*attached + have - 1) / have
 }
 
 // DrainWorkers makes workers finish their batches and exit.
@@ -164,12 +152,7 @@ func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerI
 
 // carries reports whether a worker has all the labels. No worker matches an empty set.
 func carries(has, labels map[string]string) bool {
-	for key, want := range labels {
-		if value, ok := has[key]; !ok || value != want {
-			return false
-		}
-	}
-	return len(labels) > 0
+	return len(labels) > 0 && needs.Includes(has, labels)
 }
 
 // nearest suggests the workers whose names have the longest prefix in common with a name.

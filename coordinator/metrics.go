@@ -74,10 +74,10 @@ func (s *scrape) addFleet(l *leader) {
 	for state, n := range states[1:] {
 		s.add("workers", "Workers that are known, by state.", float64(n), "state", shown(pb.WorkerState(state+1)))
 	}
-	_, wanted := l.wanted(workers)
+	_, wanted := l.ledger.Wanted(nil, l.now)
 	s.add("slots", "Slots of all attached workers.", float64(slots))
 	s.add("slots_used", "Slots in use.", float64(used))
-	s.add("workers_wanted", "Workers needed to finish all jobs in time.", float64(wanted))
+	s.add("workers_wanted", "Workers that the jobs could use now.", float64(wanted))
 }
 
 func (s *scrape) addJobs(f ledger.Figures) {

@@ -67,6 +67,9 @@
 //   - When are a stage's outputs deleted? release in state/graph.go, dropReleased in reads.go.
 //   - Which user and job get the next slot? servedBefore in shares.go.
 //   - Which jobs does a worker look at? acquireGroup in groups.go, turns in shares.go.
+//   - How many batches does a job want to run at once? leasesWanted in wanted.go.
+//   - How many workers should a pool have? place in placement.go, newWorker in pools.go.
+//   - Does a batch end before its worker's allocation? canFinish in until.go.
 //   - Which worker is served first? Demand in workers/demand.go.
 //   - When is a batch preempted? mustYield in preempt.go.
 //   - How long may an attempt take? timeout in timeout.go.

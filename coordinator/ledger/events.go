@@ -83,6 +83,11 @@ type (
 		Workers  []plan.WorkerID
 		Cordoned bool
 	}
+	// PoolReported: a pool sent its state, or said that it ends.
+	PoolReported struct {
+		Pool *pb.Pool
+		Ends bool
+	}
 	// NameBanned: an operator banned a name, or lifted the ban.
 	NameBanned struct {
 		Name   string

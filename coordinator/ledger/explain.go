@@ -51,6 +51,7 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	if j := l.jobs[sj.ID]; j != nil {
 		v.Stats.Running, v.Stats.Wasted = int64(j.leases), j.wasted
 		v.Stats.Time.Add(j.time)
+		v.CutOff = j.cutOff
 		l.addRunning(&v, j.work, at)
 		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
 		k := j.work
@@ -128,7 +129,7 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		reasons = append(reasons, why.Reason{Kind: why.Suspect, N: suspects})
 	}
 	if next := l.next(k); next != nil {
-		reasons = append(reasons, l.explainWorkers(next)...)
+		reasons = slices.Concat(reasons, l.explainWorkers(next), l.explainPools(next))
 	} else if k.unpacked {
 		reasons = append(reasons, why.Reason{Kind: why.Packing})
 	} else if k.hasUnleased() && k.withheld == 0 && !k.isSerial() {
@@ -156,7 +157,7 @@ func (l *Ledger) next(k *work) *task {
 		}
 	}
 	if from, to, ok := l.uncut(k); ok {
-		return &task{work: k, kind: k.kind, from: from, to: to}
+		return &task{work: k, kind: k.kind, from: from, to: to, uncut: true}
 	}
 	return nil
 }
@@ -184,10 +185,12 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 	return reasons
 }
 
-// unfit returns the attached workers that are excluded from a batch, sorted by name.
+// unfit returns the workers that are excluded from a batch, sorted by name. They are attached, or stand for
+// their pool.
 func (l *Ledger) unfit(t *task) (list []why.Unfit) {
 	for _, x := range slices.Concat(t.work.excluded, t.excluded) {
-		if w := l.fleet.Get(x.worker); w != nil && w.Attached && x.reason != "" {
+		w := l.fleet.Get(x.worker)
+		if matters := x.pool != nil || w != nil && w.Attached; matters && x.reason != "" {
 			list = append(list, why.Unfit{Worker: x.worker, Reason: x.reason})
 		}
 	}

@@ -247,7 +247,7 @@ func (l *Ledger) recallWaiting(w *workers.Worker, reason string) {
 // exclude excludes a worker from the batch or the stage that it has failed.
 func (l *Ledger) exclude(t *task, w *workers.Worker, e attemptError) {
 	row := &failures[e.class]
-	x := exclusion{worker: w.Worker, incarnation: w.Incarnation, until: plan.Never, fence: e.fence, class: e.class, reason: e.reason}
+	x := exclusion{worker: w.Worker, pool: l.poolOf(w), incarnation: w.Incarnation, until: plan.Never, fence: e.fence, class: e.class, reason: e.reason}
 	switch row.excludes {
 	case fromBatch:
 		x.until = l.now.Add(l.cfg.Fleet.Lease)
@@ -412,6 +412,9 @@ func (l *Ledger) checkExcluded(t *task) {
 		return
 	}
 	if left == failJob {
+		if l.fitPool(t) != nil {
+			return
+		}
 		t.lastErr = attemptError{class: class}
 		l.failJobBy(t, l.noWorkerReason(t))
 		return

@@ -55,7 +55,7 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	if r := l.blocked(t.work.job); r.Kind != why.Nothing {
 		return r
 	}
-	if r := l.canRun(t, w); r.Kind != why.Nothing {
+	if r := l.canFinish(t, w); r.Kind != why.Nothing {
 		return r
 	}
 	if t.isolated && w.Leases > 0 || t.wantsAll() && l.occupied(w) {
@@ -71,7 +71,7 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 		if r := l.lacksRoom(t.work, w); r.Kind != why.Nothing {
 			return r
 		}
-		mayWait := demand != workers.Ahead || t.short(w) && !l.loads[w].stalled
+		mayWait := demand != workers.Ahead || l.mayWaitAt(t, w)
 		if !mayWait || l.isolating(w) != nil {
 			return why.Reason{Kind: why.Busy}
 		}
@@ -93,6 +93,11 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 		return why.Reason{Kind: why.Quarantined}
 	}
 	return why.Reason{Kind: why.Away}
+}
+
+// mayWaitAt reports whether a batch may wait for a slot at a busy worker.
+func (l *Ledger) mayWaitAt(t *task, w *workers.Worker) bool {
+	return t.short(w) && !l.loads[w].stalled && l.endsInTime(t, w, w.Taken/w.Slots+1)
 }
 
 // occupied reports whether a worker has a lease other than a stream's.
@@ -118,6 +123,7 @@ func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 // exclusion bars a worker from a batch or a stage.
 type exclusion struct {
 	worker plan.WorkerID
+	pool   *pool // of the worker; may be nil
 	// An exclusion ends at until. If that is Never, it ends with this incarnation of the worker.
 	incarnation uint64
 	until       plan.Time
@@ -198,31 +204,45 @@ func (l *Ledger) readable(k *work) plan.Position {
 
 // cutFor sizes a batch for a worker at the start of a free range. It doesn't add the task.
 func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task {
-	t := task{work: k, kind: k.kind, from: from, to: to}
-	if !k.hasRecords() && !k.partitioned() {
-		return t
+	ask := l.askFor(k, k.pace.of(w))
+	t := task{work: k, kind: k.kind, from: from, to: l.batchEnd(k, from, to, ask)}
+	if ask.Speed > 0 && !l.endsInTime(&t, w, 1) {
+		fits := ask.Speed * (w.Until.Sub(l.now) - endSlack).Seconds() / 2 // a cut may come later than asked
+		ask.Most = plan.Position(max(min(fits, float64(t.to-from)), 1))
+		t.to = min(t.to, l.batchEnd(k, from, to, ask))
 	}
-	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: k.pace.of(w), Most: k.durable.Most, Shared: k.input.Shared}
+	return t
+}
+
+// askFor returns the inputs for sizing a stage's next batch at a speed.
+func (l *Ledger) askFor(k *work, speed float64) cut.Ask {
+	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: speed, Most: k.durable.Most, Shared: k.input.Shared}
 	if ask.Most > 0 { // if a larger batch succeeded, one record needed the memory, not the size
 		ask.Most = max(ask.Most, k.durable.Largest)
 	}
-	if k.partitioned() {
-		t.to = k.input.End(from, to, &l.cfg.Sizes, l.cfg.LoneBytes, ask)
-		return t
+	if bySlots := speed == 0 || k.partitioned(); bySlots && k.runsUsersCode() { // or a pool's first worker takes it all
+		ask.Slots = max(ask.Slots, l.expectedSlots(k))
 	}
-	if k.sizedByCalls() {
+	return ask
+}
+
+// batchEnd returns the end of a batch at the start of a free range.
+func (l *Ledger) batchEnd(k *work, from, to plan.Position, ask cut.Ask) plan.Position {
+	switch {
+	case k.partitioned():
+		return k.input.End(from, to, &l.cfg.Sizes, l.cfg.LoneBytes, ask)
+	case !k.hasRecords():
+		return to
+	case k.sizedByCalls():
 		if k.limited() {
 			ask.Most = min(cmp.Or(ask.Most, endOfInput), k.callsForLimit(ask.Slots))
 		}
-		t.to = k.callPace.End(k.layout, from, to, &l.cfg.Sizes, ask)
-		return t
-	}
-	if limit := k.plan.PrefixLimit; limit != nil {
-		probe := k.layout.Probe(&l.cfg.Sizes, *limit, k.durable.Front, ask.Slots)
+		return k.callPace.End(k.layout, from, to, &l.cfg.Sizes, ask)
+	case k.limited():
+		probe := k.layout.Probe(&l.cfg.Sizes, k.plan.GetPrefixLimit(), k.durable.Front, ask.Slots)
 		ask.Most = min(cmp.Or(ask.Most, probe), probe)
 	}
-	t.to = k.layout.End(from, to, &l.cfg.Sizes, ask)
-	return t
+	return k.layout.End(from, to, &l.cfg.Sizes, ask)
 }
 
 // pace is the speed of workers in a stage, in positions per second. It is 0 while unknown.

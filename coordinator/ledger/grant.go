@@ -388,6 +388,9 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	l.updateCrowded(w)
 	l.wake(w)
 	l.settle(x)
+	if !waited && !x.duplicate {
+		l.noteCutOff(x, how)
+	}
 
 	class, took := endings[how].class, x.slotTime(l.now.Sub(x.granted))
 	if how == expired {

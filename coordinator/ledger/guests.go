@@ -67,7 +67,7 @@ func (l *Ledger) welcomes(host *lease, t *task) bool {
 	if !host.running || !w.Ready() || !t.mayShare() {
 		return false
 	}
-	return l.canRun(t, w).Kind == why.Nothing && !l.reservedForOthers(w, t)
+	return l.canFinish(t, w).Kind == why.Nothing && !l.reservedForOthers(w, t)
 }
 
 // addHost notes a lease that has a slot and may have guests.

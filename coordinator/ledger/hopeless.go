@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -21,7 +22,8 @@ func (l *Ledger) checkRunnableLater(j *job) {
 // runnableDue fails a job that no worker could run for WaitForWorker.
 func (l *Ledger) runnableDue(j *job) {
 	reasons := l.Hopeless(j.ID)
-	if reasons == nil || l.fleet.Attached() == 0 { // a cluster may still be started
+	unstarted := l.fleet.Attached() == 0 && len(l.pools) == 0 // a cluster may still be started
+	if reasons == nil || unstarted || l.fitPool(l.next(j.work)) != nil {
 		j.runnableAt = l.now
 	}
 	if l.now.Sub(j.runnableAt) < l.cfg.WaitForWorker {
@@ -33,15 +35,18 @@ func (l *Ledger) runnableDue(j *job) {
 }
 
 // Hopeless returns why no known worker can run a job's next batch, even with a free slot. It
-// returns nil if a worker can, or if the job waits for another reason.
+// returns nil if a worker can, if a pool is about to start one, or if the job waits for another reason.
 func (l *Ledger) Hopeless(id plan.JobID) []why.Reason {
 	j := l.jobs[id]
 	if j == nil || j.leases > 0 || l.blocked(j).Kind != why.Nothing {
 		return nil
 	}
 	t := l.next(j.work)
-	if t == nil || l.fleet.Some(func(w *workers.Worker) bool { return w.Session == 0 || l.canRun(t, w).Kind == why.Nothing }) {
+	if t == nil || l.fleet.Some(func(w *workers.Worker) bool { return w.Session == 0 || l.canFinish(t, w).Kind == why.Nothing }) {
 		return nil
 	}
-	return l.explainWorkers(t)
+	if p := l.fitPool(t); p != nil && p.Reason == "" {
+		return nil
+	}
+	return slices.Concat(l.explainWorkers(t), l.explainPools(t))
 }

@@ -40,6 +40,7 @@ type job struct {
 
 	reserved *workers.Worker // runs empty for a batch that needs a whole worker
 	rate     rate
+	cutOff   why.CutOff
 
 	arriving   plan.Time // when its client last uploaded
 	runnableAt plan.Time // when a worker last ran it, or could have
@@ -82,6 +83,10 @@ type work struct {
 	suspects      bool       // a task may be a suspect
 	recent        [2]success // of two different workers, the latest first
 	status        string     // of a stream, as last reported by any of its leases
+
+	takesAtLeast time.Duration // the longest of its tasks
+	worked       time.Duration // the time of the batches that finished under this leader
+	permits      int           // the calls that this leader has permitted
 }
 
 // success is the time at which a worker finished a batch.
@@ -253,7 +258,7 @@ func (l *Ledger) requeue(j *job) {
 
 // needsAll reports whether a ready batch needs a whole worker and can run on w.
 func (l *Ledger) needsAll(j *job, w *workers.Worker) bool {
-	could := func(t *task) bool { return t.wantsAll() && l.leasable(t) && l.canRun(t, w).Kind == why.Nothing }
+	could := func(t *task) bool { return t.wantsAll() && l.leasable(t) && l.canFinish(t, w).Kind == why.Nothing }
 	return slices.ContainsFunc(j.work.ready, could)
 }
 

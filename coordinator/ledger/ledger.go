@@ -29,7 +29,9 @@ type Ledger struct {
 	woken   []*workers.Worker // workers to feed at the end of the step
 	newWork bool              // a batch may have become available to any worker
 	awaited map[plan.WorkerID]bool
-	awaitBy plan.Time // the end of the grace period for awaited
+	awaitBy plan.Time         // the end of the grace period for awaited
+	pools   []*pool           // in the order of plainerFirst
+	samples []*workers.Worker // the latest worker with each set of labels, the oldest first
 
 	jobs       map[plan.JobID]*job // live jobs
 	users      map[string]*user
@@ -204,6 +206,8 @@ func (l *Ledger) handle(e Event) {
 		l.record(&facts.BanSet{Name: e.Name, Banned: e.Banned})
 	case WorkersCordoned:
 		l.answer(0, l.workersCordoned(e))
+	case PoolReported:
+		l.answer(0, l.poolReported(e))
 	case WorkersDrained:
 		l.workersDrained(e)
 	case WorkerAttached:

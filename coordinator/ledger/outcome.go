@@ -206,6 +206,7 @@ func (l *Ledger) replace(by *job) {
 func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *pb.Outcome) {
 	if x != nil {
 		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), workTime(o))
+		k.worked += workTime(o)
 		if k.sizedByCalls() {
 			k.learnCalls(x, o)
 		}

@@ -106,7 +106,11 @@ func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
 // end. Their users then wait at the coordinator, where preempt sees them.
 func (l *Ledger) recallStalled(w *workers.Worker) {
 	h := l.loads[w]
-	stalled := func(x *lease) bool { return !x.running && l.now.Sub(x.granted) >= l.cfg.PreemptAfter }
+	patience := l.cfg.PreemptAfter
+	if l.fleet.Free > 0 { // a new worker may have come for these leases
+		patience = min(patience, worthASlot)
+	}
+	stalled := func(x *lease) bool { return !x.running && l.now.Sub(x.granted) >= patience }
 	if slices.ContainsFunc(h.leases, stalled) {
 		h.stalled = true
 		l.recallWaiting(w, "it has waited for a slot for too long")

@@ -167,7 +167,12 @@ func (h *harness) run(line string) []string {
 	case "workers":
 		h.printWorkers()
 	case "wanted":
-		h.output = append(h.output, fmt.Sprintf("%d slots", h.l.Wanted(h.at)))
+		slots, count := h.l.Wanted(kindOf(a), h.at)
+		h.output = append(h.output, fmt.Sprintf("%d slots, %d workers", slots, count))
+	case "pool":
+		p := &pb.Pool{Name: a.positional[0], Kind: kindOf(a), Min: uint32(a.num("min")), Max: uint32(a.num("max")), Pending: uint32(a.num("pending")), Reason: a.named["why"]}
+		h.step(ledger.PoolReported{Pool: p, Ends: a.has("ends")})
+		h.output[len(h.output)-1] = fmt.Sprintf("%d wanted", h.l.PoolAnswer(p.Name).Wanted) // in place of the bare answer
 	case "progress":
 		v, _ := h.l.Job(h.job(a), h.at)
 		h.output = append(h.output, fmt.Sprintf("%d of %d positions, %d %ss", v.Stats.Done, v.Stats.Total, v.Stats.Items.Done, v.Stats.Items.Unit))
@@ -357,6 +362,10 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	return ledger.OutcomesReported{Worker: w, Session: s, Outcomes: []*pb.Outcome{h.outcome(a, a.positional[1])}}
 }
 
+func kindOf(a args) *pb.WorkerKind {
+	return &pb.WorkerKind{Labels: labels(a.list("labels")), Slots: uint32(a.num("slots"))}
+}
+
 func labels(words []string) map[string]string {
 	out := map[string]string{}
 	for _, w := range words {
@@ -379,7 +388,7 @@ func (h *harness) submitted(a args) ledger.Event {
 				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
 				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: a.named["rate"],
 			},
-			Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
+			FinishBy: int64(a.time("by")), Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
 			Replaces: uint64(a.num("replaces")), Writer: uint64(a.num("replaces")),
 		},
 	}
@@ -395,8 +404,8 @@ func (h *harness) attached(a args) ledger.Event {
 	e := ledger.WorkerAttached{Hello: workers.Hello{
 		Worker: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
 		Labels: labels(a.list("labels")), Processors: a.list("processors"), GPUs: int(a.num("gpus")),
-		Supervisor: uint64(a.num("supervisor")),
-		Crash:      workers.Crash{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", Deliberate: a.named["fatal"] != ""},
+		Supervisor: uint64(a.num("supervisor")), TimeLeft: a.time("left"),
+		Crash: workers.Crash{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", Deliberate: a.named["fatal"] != ""},
 	}}
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.list(state) {

@@ -15,6 +15,7 @@ type task struct {
 	kind     plan.Kind
 	from, to plan.Position
 	number   uint32
+	uncut    bool // it is a free range, and stands for the first batch in it
 
 	phase   taskPhase // only enter changes it
 	lease   *lease    // set exactly in taskLeased
@@ -37,6 +38,8 @@ type history struct {
 	firstFailure plan.Time // of the task or of its original batch; 0 before
 	lastCall     bool      // the task is one record whose calls have used up their retries
 	ran          bool      // the task has started, and may not start again
+
+	takesAtLeast time.Duration // going by the attempts that were cut off when their workers left
 }
 
 // bisection is a task's place in the search for a bad record.

@@ -1,98 +1,141 @@
 package ledger
 
 import (
+	"cmp"
 	"math"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
+// This file says how many leases a job wants at once. placement.go turns them into workers.
+
 const (
-	// defaultFinish is the target duration of a job without FinishBy.
-	defaultFinish = 10 * time.Minute
-	// minFinish is the shortest time that is planned for, because new workers need time to start.
-	minFinish = time.Minute
-	// minRequestedFinish replaces minFinish for a job with FinishBy.
-	minRequestedFinish = 10 * time.Second
-	// reserveDivisor keeps a tenth of the time for failures and the last batches.
+	// worthASlot is the least work for which a slot is wanted.
+	worthASlot = 5 * time.Second
+	// reserveDivisor keeps a tenth of the time until FinishBy for failures and the last batches.
 	reserveDivisor = 10
 )
 
-// Wanted returns how many slots the cluster needs to finish every job in time. A job needs its
-// remaining work, at the rate of one busy slot, divided by its remaining time. Rates that exclude
-// idle time converge in few steps (V. Kalavri et al., Three steps is all you need, OSDI 2018).
-func (l *Ledger) Wanted(at plan.Time) int {
-	sum, users := 0.0, make(map[*user]float64)
-	for _, sj := range l.state.Jobs {
-		j := l.jobs[sj.ID]
-		if j == nil {
-			continue
-		}
-		wants := l.wants(j, max(at, l.now))
-		if most := j.user.quota; most > 0 {
-			wants = min(wants, float64(most)-users[j.user])
-		}
-		users[j.user] += wants
-		sum += wants
-	}
-	return int(math.Ceil(sum - 1e-9))
+// activity describes the batches of a stage that are cut. A batch counts once, even if a speculative
+// attempt repeats it.
+type activity struct {
+	running   []*lease // each has a slot
+	long      int      // the running batches that are older than worthASlot
+	waiting   int      // batches that wait at the coordinator, or at a busy worker
+	age       time.Duration
+	positions plan.Position // like age, the sum over the running batches
 }
 
-// wants returns how many slots a job needs. It is 0 if more workers of the present kinds would not
-// help.
-func (l *Ledger) wants(j *job, at plan.Time) float64 {
-	heldBack := j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration())
-	needsOtherKind := !j.work.group.hadMember && l.fleet.Attached() > 0
-	if heldBack || needsOtherKind {
-		return 0
-	}
-	least := minFinish
-	if j.Settings.FinishBy > 0 {
-		least = minRequestedFinish
-	}
-	slots := j.work.wants(l.finishBy(j).Sub(at), least)
-	if most := j.work.mostSlots(); most > 0 {
-		slots = min(slots, float64(most))
-	}
-	return slots
-}
-
-// secondsLeft estimates the slot time that the job still needs, or 0 while it is unknown.
-func (k *work) secondsLeft() float64 {
-	done, total := k.job.Progress()
-	var spent time.Duration
-	for n, g := range k.job.Stages {
-		if s := k.job.StagePlan(n); plan.HasRecords(s) || plan.Partitioned(s) {
-			spent += g.Elapsed
+func (k *work) activity(at plan.Time) (a activity) {
+	for _, span := range k.tasks.List {
+		switch t, x := span.Value, span.Value.lease; {
+		case t.waitsForOthers(), x != nil && x.guest():
+		case x == nil || x.waits():
+			a.waiting++
+		default:
+			a.running = append(a.running, x)
+			a.age, a.positions = a.age+x.age(at), a.positions+t.to-t.from
+			if x.age(at) > worthASlot {
+				a.long++
+			}
 		}
 	}
-	switch g := k.durable; {
-	case spent > 0 && done > 0:
-		return float64(total-done) / (float64(done) / spent.Seconds())
-	case k.pace.mean > 0:
-		return float64(g.Width-g.Done.Size) / k.pace.mean
-	}
-	return 0
+	return a
 }
 
-// wants returns how many slots a job needs to finish within a time, or within least if that is
-// longer. It is at least 1, and exactly 1 while the pace is unknown.
-func (k *work) wants(within, least time.Duration) float64 {
-	if k.plan == nil || k.isSerial() {
-		return 1
+// age is the time for which a lease has run.
+func (x *lease) age(at plan.Time) time.Duration { return at.Sub(cmp.Or(x.began, x.granted)) }
+
+// leasesWanted returns how many batches of a job should run at once. They include the long ones that run
+// now, and otherwise don't exceed most.
+func (l *Ledger) leasesWanted(j *job, a activity, most int, at plan.Time) int {
+	k := j.work
+	switch {
+	case j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration()):
+		return len(a.running)
+	case k.plan == nil || k.isSerial() || k.breaker.until > 0:
+		return max(a.long, 1)
 	}
-	left := k.secondsLeft()
-	if within < least { // new workers would come too late, and the present ones are still needed
-		return max(left/least.Seconds(), min(left, float64(k.job.leases)), 1)
-	}
-	return max(left/within.Seconds(), 1)
+	useful := min(l.leasesForWork(k, a, at), k.leasesForRate(a), float64(most))
+	most = min(max(int(math.Ceil(useful)), 1), cmp.Or(k.mostSlots(), most))
+	batches := len(a.running) + a.waiting
+	return max(min(batches+l.countUncut(k, most-batches), most), a.long)
 }
 
-// finishBy is the job's target time, less the reserve.
-func (l *Ledger) finishBy(j *job) plan.Time {
-	has := defaultFinish
-	if by := plan.Time(j.Settings.FinishBy); by > 0 {
-		has = by.Sub(j.Began().Add(l.state.Skew))
+// countUncut counts the batches that could be cut and leased now, up to most.
+func (l *Ledger) countUncut(k *work, most int) (n int) {
+	ask, last := l.askFor(k, k.pace.mean), l.readable(k)
+	for _, free := range k.free.List {
+		for from := free.From; from < free.To; from = l.batchEnd(k, from, free.To, ask) {
+			if n >= most || from > last {
+				return n
+			}
+			n++
+		}
 	}
-	return j.Began().Add(has - has/reserveDivisor)
+	return n
+}
+
+// leasesForWork divides a job's remaining work by the time that each slot should work. Until a batch of the
+// stage has finished, the first long one shows that each batch is worth a slot.
+func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
+	switch {
+	case k.kind == plan.KindProcess && k.durable.Done.Size > 0:
+		return k.secondsLeft(a) / l.timePerSlot(k, at).Seconds()
+	case a.long == 0 && k.takesAtLeast <= worthASlot:
+		return float64(len(a.running))
+	case k.limited():
+		return float64(k.plan.GetPrefixLimit())
+	}
+	return math.Inf(1)
+}
+
+// secondsLeft estimates the slot time for the rest of a stage that has finished a batch, and for the later
+// stages. Rates that exclude idle time converge in few steps (V. Kalavri et al., Three steps is all you need,
+// OSDI 2018).
+func (k *work) secondsLeft(a activity) float64 {
+	g := k.durable
+	perPosition := g.Elapsed.Seconds() / float64(g.Done.Size)
+	if a.long > 0 { // the finished batches may have been the quick ones
+		perPosition = max(perPosition, a.age.Seconds()/float64(a.positions))
+	}
+	left := float64(g.Width - g.Done.Size)
+	if made := g.Sum.GetRecordsOut(); k.limited() && made > 0 {
+		return perPosition * min(left, float64(g.Done.Size)*float64(k.plan.GetPrefixLimit()-made)/float64(made))
+	}
+	for _, later := range k.job.Stages[k.stage+1:] {
+		left += float64(g.Width) * float64(later.Weight) / float64(max(g.Weight, 1))
+	}
+	return perPosition * left
+}
+
+// timePerSlot returns how much of a job's work each slot should get. With FinishBy, that is as many whole
+// batches as end in time.
+func (l *Ledger) timePerSlot(k *work, at plan.Time) time.Duration {
+	by, began := plan.Time(k.job.Settings.FinishBy), k.job.Began()
+	if by == 0 {
+		return worthASlot
+	}
+	has := by.Sub(began.Add(l.state.Skew))
+	left := began.Add(has - has/reserveDivisor).Sub(at)
+	return max(left.Truncate(k.meanBatchTime()), worthASlot)
+}
+
+// meanBatchTime is the mean over the stage's finished batches; 0 without any.
+func (k *work) meanBatchTime() time.Duration {
+	return k.durable.Elapsed / time.Duration(max(k.durable.Batches, 1))
+}
+
+// leasesForRate returns how many leases a job's rate keeps busy: the time of a call, divided by the time
+// between two calls. The measured time includes waiting for permits, so it is ignored while a call waits.
+func (k *work) leasesForRate(a activity) float64 {
+	switch r := &k.job.rate; {
+	case r.interval == 0 || k.calls() == nil && k.permits == 0:
+		return math.Inf(1)
+	case len(r.asks) > 0:
+		return float64(len(a.running))
+	default:
+		return float64(k.worked+a.age) / float64(max(k.permits, 1)) / float64(r.interval)
+	}
 }

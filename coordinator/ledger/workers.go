@@ -27,6 +27,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		l.record(&facts.WorkerJoined{Worker: string(w.Worker), Certificate: e.Certificate})
 	}
 	l.joinGroups(w)
+	l.takeSample(w)
 	a := Attached{Worker: w.Worker, Session: w.Session, Term: l.term, Lease: l.cfg.Fleet.Lease, Heartbeat: w.Heartbeat}
 	held := make(map[plan.Fence]bool, len(e.Leases)+len(e.Outcomes))
 	for _, h := range e.Leases {

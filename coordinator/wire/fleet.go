@@ -27,6 +27,7 @@ func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 		Incarnation:    v.Incarnation,
 		Attached:       timestampOrNil(v.AttachedAt, skew),
 		Heard:          timestampOrNil(v.Heard, skew),
+		Until:          timestampOrNil(v.Until, skew),
 		Done:           v.Done,
 		Failed:         v.Failed,
 		Crashes:        v.Crash.Count,

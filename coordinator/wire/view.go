@@ -113,7 +113,7 @@ func ranges(v *facts.Fault) string {
 }
 
 // notes returns the reason for a restart, the planner's notes, the workers that can't run the job,
-// and the reason for a cancellation.
+// the attempts that were cut off, and the reason for a cancellation.
 func notes(v why.Job) []string {
 	parts := slices.Clip(v.Plan.GetNotes())
 	if v.RestartedBy != nil {
@@ -124,6 +124,9 @@ func notes(v why.Job) []string {
 	}
 	if more := len(v.Unable) - maxUnable; more > 0 {
 		parts = append(parts, fmt.Sprintf("and %d more workers", more))
+	}
+	if v.CutOff.Attempts > 0 {
+		parts = append(parts, v.CutOff.String())
 	}
 	switch {
 	case v.Fault == nil:

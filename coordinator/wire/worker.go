@@ -30,7 +30,10 @@ func Attached(a *pb.Attach) ledger.WorkerAttached {
 	for _, o := range a.GetOutcomes() {
 		checkOutcome(o)
 	}
-	crash := a.GetCrash()
+	crash, timeLeft := a.GetCrash(), a.GetTimeLeft().AsDuration()
+	if a.GetTimeLeft() != nil {
+		timeLeft = min(max(timeLeft, 1), maxTimeLeft)
+	}
 	return ledger.WorkerAttached{Leases: a.GetLeases(), Outcomes: a.GetOutcomes(), Hello: workers.Hello{
 		Worker:      plan.WorkerID(a.GetWorker()),
 		Session:     plan.SessionID(a.GetSession()),
@@ -41,10 +44,14 @@ func Attached(a *pb.Attach) ledger.WorkerAttached {
 		Labels:      a.GetLabels(),
 		Processors:  a.GetProcessors(),
 		Zone:        a.GetZone(),
+		TimeLeft:    timeLeft,
 		Supervisor:  a.GetSupervisor(),
 		Crash:       workers.Crash{Count: crash.GetCount(), Reason: api.Clip(crash.GetReason(), maxCrashBytes), Deliberate: crash.GetDeliberate()},
 	}}
 }
+
+// maxTimeLeft keeps the end of an allocation within the range of times.
+const maxTimeLeft = 10 * 365 * 24 * time.Hour
 
 // maxCrashBytes limits the reason for a crash.
 const maxCrashBytes = 500

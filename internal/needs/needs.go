@@ -120,12 +120,20 @@ func (s Sum) Admits(n *pb.Needs) bool {
 		return false
 	}
 	if s.GPUs+more == 0 {
-		return includes(s.Labels, n.GetLabels()) || includes(n.GetLabels(), s.Labels)
+		return Includes(s.Labels, n.GetLabels()) || Includes(n.GetLabels(), s.Labels)
 	}
-	return s.GPUs > 0 && includes(s.Labels, n.GetLabels()) || more > 0 && includes(n.GetLabels(), s.Labels)
+	return s.GPUs > 0 && Includes(s.Labels, n.GetLabels()) || more > 0 && Includes(n.GetLabels(), s.Labels)
 }
 
-func includes(all, some map[string]string) bool { return maps.Equal(all, Union(all, some)) }
+// Includes reports whether a set of labels has all of some others.
+func Includes(all, some map[string]string) bool {
+	for key, want := range some {
+		if value, has := all[key]; !has || value != want {
+			return false
+		}
+	}
+	return true
+}
 
 // IsWarm reports whether a step keeps its processes between batches.
 func IsWarm(step *pb.Step) bool {

@@ -13,6 +13,8 @@ type Job struct {
 	Stats Stats
 	// Unable are the workers that can't run the job's current stage.
 	Unable []Unfit
+	// CutOff counts the attempts that this leader has lost to workers that left.
+	CutOff CutOff
 	// Slow are the oldest leases that take unusually long.
 	Slow []Lease
 	// Expires is when an ended job is forgotten; 0 before it has ended.

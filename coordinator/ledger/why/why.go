@@ -32,6 +32,7 @@ const (
 	Reader                // the job waits for its result to be read
 	Packing               // the stage's input is being written to the store
 	NoWorkers             // no worker is attached
+	Pool                  // Name says what a pool does, or why it can't help
 
 	LacksLabel     // the worker lacks the label named
 	LacksProcessor // the worker lacks the processor named
@@ -45,6 +46,7 @@ const (
 	NoInput        // it can't find the batch's input
 	Full           // its disk is full
 	Unable         // it can't run the stage, for the named reason
+	Ending         // its allocation ends before the batch would
 	Alone          // it is busy, and the batch needs all of it
 	Reserved       // it is reserved for a batch that needs a whole worker
 	GPUsTaken      // its GPUs have no room for the named amount
@@ -66,6 +68,7 @@ var workerPhrases = [Kinds][2]string{
 	NoInput:        {"does not find the batch's input", "do not find the batch's input"},
 	Full:           {"has a full disk", "have full disks"},
 	Unable:         {"can't run it: %s", "can't run it: %s"},
+	Ending:         {"ends too soon for the batch (--until)", "end too soon for the batch (--until)"},
 	Alone:          {"is busy, and the batch must run alone because it may have crashed workers", "are busy, and the batch must run alone because it may have crashed workers"},
 	Reserved:       {"is reserved for a batch that must run alone", "are reserved for batches that must run alone"},
 	LacksGPUs:      {"lacks the %s that the stage needs", "lack the %s that the stage needs"},
@@ -126,6 +129,8 @@ func (r Reason) String() string {
 		return "the job waits for its result to be read"
 	case Packing:
 		return "its input is being written to the store"
+	case Pool:
+		return r.Name
 	case NoWorkers:
 		return "no worker is attached"
 	}
@@ -141,12 +146,18 @@ func Sentence(reasons []Reason) string {
 	return strings.Join(parts, ", ")
 }
 
-// workers describes a reason that applies to N of M workers.
-func (r Reason) workers() string {
-	one, many := workerPhrases[r.Kind][0], workerPhrases[r.Kind][1]
+// phrases returns the singular and the plural phrase for a reason of a worker.
+func (r Reason) phrases() (one, many string) {
+	one, many = workerPhrases[r.Kind][0], workerPhrases[r.Kind][1]
 	if r.Name != "" {
 		one, many = fmt.Sprintf(one, r.Name), fmt.Sprintf(many, r.Name)
 	}
+	return one, many
+}
+
+// workers describes a reason that applies to N of M workers.
+func (r Reason) workers() string {
+	one, many := r.phrases()
 	switch {
 	case r.M == 1:
 		return "the only worker " + one

@@ -75,6 +75,8 @@ type Hello struct {
 	Supervisor uint64
 	// Crash is the last crash under that supervisor.
 	Crash Crash
+	// TimeLeft is the time until its allocation ends; 0 if it has no end.
+	TimeLeft time.Duration
 }
 
 // Crash describes how a worker's previous process ended.
@@ -176,6 +178,7 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	if w.rumour.incarnation <= h.Incarnation {
 		w.rumour = rumour{}
 	}
+	w.setEnd(h, at)
 	w.Hello, w.Cordoned = h, cordoned
 	w.Slots = min(max(h.Slots, 1), f.cfg.MaxSlots)
 	w.Attached, w.Expected, w.Draining, w.silent, w.portClosed = true, true, w.DrainBy > 0, false, false
@@ -184,6 +187,19 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	f.Version++
 	f.reindex(w)
 	return w, Accepted, ""
+}
+
+// setEnd sets Until and Life for a session that begins.
+func (w *Worker) setEnd(h Hello, at plan.Time) {
+	if h.TimeLeft == 0 {
+		w.Until, w.Life = 0, 0
+		return
+	}
+	w.Until = at.Add(h.TimeLeft)
+	replaces := w.Session != 0 && w.Incarnation != h.Incarnation && !w.ReplacedBy(h)
+	if replaces || !w.Expected {
+		w.Life = h.TimeLeft
+	}
 }
 
 // supersedes reports whether the worker's last session is newer than the one that

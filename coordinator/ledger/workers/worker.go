@@ -24,6 +24,11 @@ type Worker struct {
 	Renewed    plan.Time // when its leases were last renewed
 	Heartbeat  time.Duration
 
+	// Until is the end of its allocation; 0 for none. Life is the time that it had left when it first
+	// attached; 0 if that was to an earlier leader.
+	Until plan.Time
+	Life  time.Duration
+
 	// Credit is how many more leases it can take. Its Leases need Taken slots in total; those
 	// beyond Slots wait. Ahead is the longest lease that may wait there.
 	Credit, Leases, Taken int

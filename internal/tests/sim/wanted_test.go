@@ -35,7 +35,7 @@ func TestWantedSlotsConverge(t *testing.T) {
 		var history []int
 		for at := step; at <= end && !w.settled(); at += step {
 			w.run(at, w.settled)
-			wanted := w.leader().leader.ledger.Wanted(w.coordinators[0].clock())
+			wanted, _ := w.leader().leader.ledger.Wanted(nil, w.coordinators[0].clock())
 			history = append(history, wanted)
 			alive := 0
 			for _, k := range w.workers {

@@ -1,0 +1,183 @@
+package ledger
+
+import (
+	"cmp"
+	"math"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/needs"
+)
+
+// maxPlaced bounds the work of one placement. After this many leases, each further job wants only one.
+const maxPlaced = 100_000
+
+// placement is a dry run that gives each wanted lease a worker: the one that runs it, an attached one with
+// room, or a new one from a pool. So workers that can do the same work share one demand.
+type placement struct {
+	l        *Ledger
+	attached map[*workers.Worker]*bin
+	open     map[*group][]*bin // the ready members, without those that are known to be full
+	growths  []growth          // in the order in which pools are asked
+	slots    map[*user]int     // placed so far
+}
+
+// bin is the use of one worker in a placement.
+type bin struct {
+	worker *workers.Worker
+	slots  int
+	gpus   needs.Share
+}
+
+// growth is the new workers of one pool in a placement.
+type growth struct {
+	pool           *pool
+	workers, slots int
+	last           *bin // of the newest worker; may be nil
+}
+
+// Wanted returns how many slots and workers of a kind the jobs could use, whatever the limits of the pools.
+// A worker is of the kind if it has the kind's labels. The kind may be nil.
+func (l *Ledger) Wanted(kind *pb.WorkerKind, at plan.Time) (slots, count int) {
+	rest := l.newPool(&pb.Pool{Kind: kind, Max: math.MaxInt32}, kind.GetLabels())
+	return l.place(append(slices.Clip(l.pools), rest), nil, max(at, l.now)).count(rest.labels)
+}
+
+// place places the leases of all jobs. It passes over the stalled pools, except the one that asks.
+func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
+	m := &placement{l: l, attached: map[*workers.Worker]*bin{}, open: map[*group][]*bin{}, slots: map[*user]int{}}
+	for w := range l.loads {
+		if w.Attached {
+			m.attached[w] = &bin{worker: w}
+		}
+	}
+	for _, p := range pools {
+		if p == asking || !p.stalled(at) {
+			m.growths = append(m.growths, growth{pool: p})
+		}
+	}
+	waiting, budget := map[plan.JobID]int{}, maxPlaced
+	for _, sj := range l.state.Jobs {
+		if j := l.jobs[sj.ID]; j != nil {
+			a := j.work.activity(at)
+			wanted := l.leasesWanted(j, a, max(budget, 1), at)
+			waiting[j.ID], budget = wanted-m.keep(a.running, wanted), budget-wanted
+		}
+	}
+	for _, sj := range l.state.Jobs {
+		if n := waiting[sj.ID]; n > 0 {
+			m.add(l.jobs[sj.ID].work, n)
+		}
+	}
+	return m
+}
+
+// keep leaves the oldest running leases on their workers, up to most. It returns their number.
+func (m *placement) keep(running []*lease, most int) (n int) {
+	slices.SortStableFunc(running, func(a, b *lease) int { return cmp.Compare(a.began, b.began) })
+	for _, x := range running {
+		if b, k := m.attached[x.worker], x.task.work; b != nil && n < most {
+			b.slots, b.gpus = b.slots+x.slots, b.gpus+k.needs.GPUs
+			m.slots[k.job.user] += x.slots
+			n++
+		}
+	}
+	return n
+}
+
+// add places n more leases of a stage, as far as its user's quota and the pools allow.
+func (m *placement) add(k *work, n int) {
+	u, each := k.job.user, max(k.needs.CPUs, 1)
+	if u.quota > 0 {
+		n = min(n, max(u.quota-m.slots[u]+each-1, 0)/each)
+	}
+	t := cmp.Or(m.l.next(k), &task{work: k, kind: k.kind})
+	left := m.fillAttached(t, n)
+	for i := 0; i < len(m.growths) && left > 0; i++ {
+		left = m.grow(&m.growths[i], t, left)
+	}
+	m.slots[u] += (n - left) * each
+}
+
+// fillAttached places n leases like t on attached workers, and returns how many are left.
+func (m *placement) fillAttached(t *task, n int) int {
+	k := t.work
+	open, known := m.open[k.group]
+	if !known {
+		for _, w := range k.group.members {
+			if w.Ready() {
+				open = append(open, m.attached[w])
+			}
+		}
+		slices.SortFunc(open, func(a, b *bin) int {
+			return cmp.Or(cmp.Compare(b.slots, a.slots), cmp.Compare(a.worker.Worker, b.worker.Worker))
+		})
+	}
+	full := 0
+	for i := 0; i < len(open) && n > 0; i++ {
+		if m.l.canFinish(t, open[i].worker).Kind != why.Nothing {
+			continue
+		}
+		if n -= open[i].take(k, n); n > 0 {
+			open[full], open[i] = open[i], open[full]
+			full++
+		}
+	}
+	m.open[k.group] = open[full:]
+	return n
+}
+
+// grow places n leases like t on new workers of a pool, and returns how many are left.
+func (m *placement) grow(g *growth, t *task, n int) int {
+	k := t.work
+	if m.l.poolUnfit(g.pool, t).Kind != why.Nothing {
+		return n
+	}
+	w := m.l.newWorker(g.pool, k)
+	for {
+		if g.last != nil {
+			g.last.worker = w
+			taken := g.last.take(k, n)
+			n, g.slots = n-taken, g.slots+taken*k.needs.Slots(w.Slots)
+		}
+		if n == 0 || len(g.pool.workers)+g.workers >= int(g.pool.Max) {
+			return n
+		}
+		g.last, g.workers = &bin{}, g.workers+1
+	}
+}
+
+// take places up to n leases of a stage, and returns their number.
+func (b *bin) take(k *work, n int) int {
+	each := k.needs.Slots(b.worker.Slots)
+	n = min(n, (b.worker.Slots-b.slots)/each)
+	if k.needs.GPUs > 0 {
+		n = min(n, k.needs.GPUs.FitsInto(b.worker.GPUs)-int((b.gpus+k.needs.GPUs-1)/k.needs.GPUs))
+	}
+	n = max(n, 0)
+	b.slots, b.gpus = b.slots+n*each, b.gpus+needs.Share(n)*k.needs.GPUs
+	return n
+}
+
+// count returns the wanted slots and workers that have some labels. New workers come on top of all attached
+// ones, because the unused ones among those, such as cordoned ones, can't do the work.
+func (m *placement) count(labels map[string]string) (slots, count int) {
+	attached, used, added := 0, 0, 0
+	for w, b := range m.attached {
+		if needs.Includes(w.Labels, labels) {
+			attached, used, slots = attached+1, used+min(b.slots, 1), slots+b.slots
+		}
+	}
+	for _, g := range m.growths {
+		if needs.Includes(g.pool.labels, labels) {
+			added, slots = added+g.workers, slots+g.slots
+		}
+	}
+	if added == 0 {
+		return slots, used
+	}
+	return slots, attached + added
+}

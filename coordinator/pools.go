@@ -1,0 +1,66 @@
+package coordinator
+
+import (
+	"context"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/internal/needs"
+)
+
+// maxPoolReason limits the reason in a pool's report, in bytes.
+const maxPoolReason = 1_000
+
+// ReportPool keeps a pool's state, and returns how many workers the pool should have.
+func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
+	if err := checkPool(r); err != nil {
+		return nil, err
+	}
+	l, err := s.c.leading(ctx)
+	if err != nil {
+		return nil, err
+	}
+	const allowStale = true // a report is not logged, and the next one corrects its answer
+	return query(ctx, l, allowStale, func() (*pb.ReportPoolResponse, error) {
+		if l.step(ledger.PoolReported{Pool: clippedPool(r.Pool), Ends: r.Ends}).Code == ledger.AnswerFull {
+			return nil, api.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
+		}
+		return l.ledger.PoolAnswer(r.Pool.Name), nil
+	})
+}
+
+// clippedPool copies a report without unknown fields, and shortens its texts.
+func clippedPool(p *pb.Pool) *pb.Pool {
+	clipped := &pb.Pool{
+		Name: p.Name, Launcher: api.Clip(p.Launcher, maxName), Min: p.Min, Max: p.Max, Pending: p.Pending,
+		Reason: strings.Join(strings.Fields(api.Clip(p.Reason, maxPoolReason)), " "),
+	}
+	if k := p.Kind; k != nil {
+		clipped.Kind = &pb.WorkerKind{Labels: k.Labels, Slots: k.Slots, Gpus: k.Gpus}
+	}
+	return clipped
+}
+
+// checkPool validates a pool's report.
+func checkPool(r *pb.ReportPoolRequest) error {
+	switch p, name := r.GetPool(), r.GetPool().GetName(); {
+	case name == "" || len(name) > maxName || strings.ContainsFunc(name, badNameRune):
+		return api.Errorf(api.Invalid, "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", api.Clip(name, maxNameShown), maxName)
+	case !r.Ends && p.Max < max(p.Min, 1):
+		return api.Errorf(api.Invalid, "pool %s has --min %d and --max %d; --max must be at least 1, and at least --min", name, p.Min, p.Max)
+	}
+	return checkKind(r.Pool.Kind)
+}
+
+// checkKind validates a kind of workers, which may be nil.
+func checkKind(k *pb.WorkerKind) error {
+	if k.GetSlots() > maxSlots || k.GetGpus() > needs.MaxGPUs {
+		return api.Errorf(api.Invalid, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxSlots, needs.MaxGPUs, k.GetSlots(), k.GetGpus())
+	}
+	if err := checkLabels(&pb.Attach{Labels: k.GetLabels()}); err != nil {
+		return api.Errorf(api.Invalid, "the kind of worker: %v", err)
+	}
+	return nil
+}

@@ -14,8 +14,8 @@ help: ## Print this help.
 build: ## Build the program into bin/.
 	go build -o bin/millrace ./cmd/millrace
 
-release: ## Build archives for Linux with checksums into dist/.
-	scripts/release
+release: ## Build archives for Linux with glibc 2.28 into dist/ (ARCH=amd64 for one).
+	scripts/release $(ARCH)
 
 test: ## Run the quick tests.
 	go test ./...

@@ -14,7 +14,7 @@ jobs:
 
   release:
     needs: ci
-    runs-on: ubuntu-22.04 # the program needs the C library of its build machine, or a newer one
+    runs-on: ubuntu-24.04
     timeout-minutes: 45
     permissions:
       contents: write
@@ -26,15 +26,14 @@ jobs:
         with:
           go-version: "1.26"
           cache: false # a release is built from source alone
-      - name: Install the compiler for arm64
-        run: sudo apt-get update && sudo apt-get install -y g++-aarch64-linux-gnu
+      - uses: mamba-org/setup-micromamba@v2 # for the compilers
+      - name: Install the emulator that runs the program for arm64
+        run: sudo apt-get update && sudo apt-get install -y qemu-user
       - run: make release
-      - name: Check that the program has the tag's version, and answers a query
+      - name: Check that the program has the tag's version
         run: |
           name=millrace-${GITHUB_REF_NAME#v}-linux-amd64
           [ -e "dist/$name.tar.gz" ] || { echo "::error::Version in the code differs from the tag $GITHUB_REF_NAME"; exit 1; }
-          tar -xzf "dist/$name.tar.gz" -C "$RUNNER_TEMP"
-          "$RUNNER_TEMP/$name/millrace" run --sql 'SELECT count(*) FROM input' 'examples/weather/*.csv' | grep -x 1461
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}

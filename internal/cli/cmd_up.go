@@ -26,6 +26,7 @@ const upName = "up"
 // calls addUpFlags, and runs app.up.
 func (a *app) launchers() []*cobra.Command {
 	return []*cobra.Command{
+		a.upSSHCommand(),
 		a.upScriptCommand(),
 	}
 }
@@ -56,8 +57,8 @@ type poolSite struct {
 	id string
 	// folder is a private and lasting folder for the pool's token and logs.
 	folder string
-	// server has the coordinators' addresses as this process dials them, separated by commas.
-	server string
+	// conn is the pool's connection to the cluster.
+	conn   *connection
 	logger *slog.Logger
 }
 
@@ -124,7 +125,7 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 	if err != nil {
 		return failed(err)
 	}
-	site := poolSite{id: fmt.Sprintf("%s-%.3x", o.name, sha256.Sum256(authority)), server: c.conn.server, logger: logger}
+	site := poolSite{id: fmt.Sprintf("%s-%.3x", o.name, sha256.Sum256(authority)), conn: c.conn, logger: logger}
 	if site.folder, err = privateFolder("pools", site.id); err != nil {
 		return failed(err)
 	}
@@ -156,7 +157,7 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 // greet prints the pool's settings and the next steps.
 func (a *app) greet(o *upOptions, c upCluster, site poolSite) error {
 	if a.json {
-		return a.printStartupValues([]startupValue{{"server", site.server}, {"pool", o.name}, {"id", site.id}, {"folder", site.folder}})
+		return a.printStartupValues([]startupValue{{"server", c.conn.server}, {"pool", o.name}, {"id", site.id}, {"folder", site.folder}})
 	}
 	var programs []string
 	if o.worker.Owner != "" {

@@ -52,8 +52,8 @@ type worker struct {
 	token string
 	// ready is called before the first connection is served.
 	ready func()
-	// serve takes over a connection, and gets the address that the worker dials. Its context ends with the worker.
-	serve func(ctx context.Context, conn net.Conn, address string)
+	// serve takes over a connection. Its context ends with the worker.
+	serve func(context.Context, net.Conn)
 }
 
 func newClient(config Config) (*client, error) {
@@ -80,6 +80,12 @@ func (c *client) report(s Status) {
 	}
 }
 
+func (c *client) hasReported(host Host) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.reported[host] != ""
+}
+
 // run runs a worker on a host until the worker or ctx ends, and reports the host's states. It returns how long
 // the worker was ready. The error is nil if the worker has left by itself.
 func (c *client) run(ctx context.Context, host Host, w worker) (lived time.Duration, err error) {
@@ -102,6 +108,9 @@ func (c *client) run(ctx context.Context, host Host, w worker) (lived time.Durat
 	}
 	switch exit := p.stop(ctx.Err() != nil); {
 	case ctx.Err() != nil:
+		if !p.loggedIn && !c.hasReported(host) { // a short job ends before ssh gives up
+			c.report(Status{host, Failed, errors.New("it has not answered before the end")})
+		}
 		return lived, ctx.Err()
 	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, yamux.ErrKeepAliveTimeout):
 		err = errors.New("it doesn't answer")
@@ -170,7 +179,7 @@ func (c *client) start(ctx context.Context, p *process, w worker) error {
 	if word != "worker" {
 		return errors.Join(err, io.ErrUnexpectedEOF)
 	}
-	return writeText(timedWriter{p.to}, w.token)
+	return writeToken(timedWriter{p.to}, w.token)
 }
 
 // timedWriter allows stepWithin for each write, so that a slow copy goes on and a stalled one fails.
@@ -206,13 +215,7 @@ func (c *client) serve(ctx context.Context, p *process, w worker) (readyAt time.
 			c.report(Status{Host: p.host, State: Ready})
 			w.ready()
 		}
-		served.Go(func() {
-			if dialled, err := readText(stream); err != nil {
-				stream.Close()
-			} else {
-				w.serve(ctx, conn{stream, address(p.host.Name)}, dialled)
-			}
-		})
+		served.Go(func() { w.serve(ctx, conn{stream, address(p.host.Name)}) })
 	}
 	return readyAt, errFlood
 }

@@ -64,9 +64,9 @@ func (h Host) destination() []string {
 	return []string{h.Name}
 }
 
-// workerName returns a name for the worker of the host with this index in its list.
-func (h Host) workerName(index int) string {
-	const maxBytes = 58 // a worker's name has at most 63
+// shortName returns a unique name for the host with this index in its list.
+func (h Host) shortName(index int) string {
+	const maxBytes = 58 // a worker's name or zone has at most 63
 	if len(h.Name) <= maxBytes {
 		return h.Name
 	}

@@ -22,6 +22,7 @@ import (
 var options = []string{
 	"-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=15", "-oServerAliveInterval=10",
 	"-oClearAllForwardings=yes", "-oRemoteCommand=none",
+	"-oControlMaster=no", // an existing master is used, but the user's other logins must not depend on this one
 }
 
 // remoteCommand means the same in every login shell. The script follows on standard input.

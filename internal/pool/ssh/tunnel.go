@@ -50,7 +50,7 @@ func OpenTunnel() (*Tunnel, error) {
 	}
 	silent := time.AfterFunc(stepWithin, func() { streams.Close() })
 	defer silent.Stop()
-	if t.Token, err = readText(streams); err != nil {
+	if t.Token, err = readToken(streams); err != nil {
 		return nil, err
 	}
 	if t.requests, t.Socket, err = socketPair(); err != nil {
@@ -98,26 +98,24 @@ func (t *Tunnel) relay() {
 	}
 }
 
-// Dialer returns a function that connects through the supervisor's tunnel. It takes over Tunnel.Socket.
+// Dialer returns a function that connects through the supervisor's tunnel. It takes over Tunnel.Socket. The
+// address only names the connection: the other end decides where it leads.
 func Dialer(socket *os.File) (func(ctx context.Context, address string) (net.Conn, error), error) {
 	requests, err := unixConn(socket)
 	if err != nil {
 		return nil, err
 	}
-	return func(_ context.Context, to string) (net.Conn, error) {
+	return func(_ context.Context, name string) (net.Conn, error) {
 		ours, theirs, err := socketPair()
 		if err != nil {
 			return nil, err
 		}
 		defer theirs.Close()
-		if _, _, err = requests.WriteMsgUnix([]byte{0}, unix.UnixRights(int(theirs.Fd())), nil); err == nil {
-			err = writeText(ours, to)
-		}
-		if err != nil {
+		if _, _, err = requests.WriteMsgUnix([]byte{0}, unix.UnixRights(int(theirs.Fd())), nil); err != nil {
 			ours.Close()
 			return nil, err
 		}
-		return conn{ours, address(to)}, nil
+		return conn{ours, address(name)}, nil
 	}, nil
 }
 

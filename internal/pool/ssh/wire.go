@@ -17,10 +17,9 @@ import (
 //
 //	missing  start.sh lacks the program. An empty line answers when it is this host's turn.
 //	send     The program's bytes answer.
-//	worker   The worker runs. A text with its token answers, which may be empty.
+//	worker   The worker runs. Its token answers, which may be empty.
 //
-// From then on the streams carry a yamux session. The worker opens a stream for each connection, and begins it
-// with a text: the address that it dials.
+// From then on the streams carry a yamux session. The worker opens a stream for each connection.
 const marker = "millrace-ssh: "
 
 const (
@@ -80,22 +79,22 @@ func splice(a, b net.Conn) {
 	<-ended
 }
 
-// writeText writes a text after its length.
-func writeText(to io.Writer, text string) error {
-	if len(text) > math.MaxUint16 {
-		return fmt.Errorf("a token or an address of %d bytes is too long", len(text))
+// writeToken writes a token after its length.
+func writeToken(to io.Writer, token string) error {
+	if len(token) > math.MaxUint16 {
+		return fmt.Errorf("a token of %d bytes is too long", len(token))
 	}
-	_, err := to.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(text))), text...))
+	_, err := to.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(token))), token...))
 	return err
 }
 
-// readText reads what writeText has written, and nothing beyond it.
-func readText(from io.Reader) (string, error) {
+// readToken reads what writeToken has written, and nothing beyond it.
+func readToken(from io.Reader) (string, error) {
 	var length uint16
 	if err := binary.Read(from, binary.BigEndian, &length); err != nil {
 		return "", err
 	}
-	text := make([]byte, length)
-	_, err := io.ReadFull(from, text)
-	return string(text), err
+	token := make([]byte, length)
+	_, err := io.ReadFull(from, token)
+	return string(token), err
 }

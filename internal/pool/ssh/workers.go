@@ -78,6 +78,7 @@ const maxFailures = 6
 // Workers keeps a worker on each host. It is a net.Listener for their connections, which have no TLS: ssh has
 // authenticated both ends.
 type Workers struct {
+	hosts   []Host
 	conns   chan net.Conn
 	ready   chan struct{} // closed when the first worker is ready
 	isReady sync.Once
@@ -102,7 +103,7 @@ func Start(config Config) (*Workers, error) {
 type runFunc func(context.Context, Host, worker) (lived time.Duration, err error)
 
 func keep(hosts []Host, run runFunc) *Workers {
-	w := &Workers{conns: make(chan net.Conn), ready: make(chan struct{}), unusable: make([]error, len(hosts))}
+	w := &Workers{hosts: hosts, conns: make(chan net.Conn), ready: make(chan struct{}), unusable: make([]error, len(hosts))}
 	w.alive, w.cancel = context.WithCancelCause(context.Background())
 	for i, host := range hosts {
 		w.keepers.Go(func() { w.keepHost(i, host, run) })
@@ -114,7 +115,7 @@ func keep(hosts []Host, run runFunc) *Workers {
 func (w *Workers) keepHost(index int, host Host, run runFunc) {
 	var failed failures
 	hasWorked := false
-	spec := worker{args: []string{"--name=" + host.workerName(index)}, serve: w.offer, ready: func() {
+	spec := worker{args: []string{"--name=" + host.shortName(index)}, serve: w.offer, ready: func() {
 		hasWorked = true
 		w.setUnusable(index, nil)
 		w.isReady.Do(func() { close(w.ready) })
@@ -126,7 +127,7 @@ func (w *Workers) keepHost(index int, host Host, run runFunc) {
 		}
 		pause := failed.add(lived)
 		if !hasWorked || failed >= maxFailures {
-			w.setUnusable(index, fmt.Errorf("  %s: %w", host.Name, err))
+			w.setUnusable(index, err)
 		}
 		select {
 		case <-time.After(pause):
@@ -141,12 +142,21 @@ func (w *Workers) setUnusable(index int, err error) {
 	defer w.mu.Unlock()
 	w.unusable[index] = err
 	if !slices.Contains(w.unusable, nil) {
-		w.cancel(fmt.Errorf("no host can be used:\n%w", errors.Join(w.unusable...)))
+		w.cancel(noHostError(w.hosts, w.unusable))
 	}
 }
 
+// noHostError names each host with its error.
+func noHostError(hosts []Host, errs []error) error {
+	var lines []error
+	for i, host := range hosts {
+		lines = append(lines, fmt.Errorf("  %s: %w", host.Name, errs[i]))
+	}
+	return fmt.Errorf("no host can be used:\n%w", errors.Join(lines...))
+}
+
 // offer passes a connection to Accept.
-func (w *Workers) offer(ctx context.Context, conn net.Conn, _ string) {
+func (w *Workers) offer(ctx context.Context, conn net.Conn) {
 	select {
 	case w.conns <- conn:
 	case <-ctx.Done():

@@ -1,0 +1,242 @@
+package ssh
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/yamux"
+	"golang.org/x/sync/semaphore"
+	"golang.org/x/time/rate"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+func check(t *testing.T, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestParseHosts(t *testing.T) {
+	hosts, err := ParseHosts("a,4/ada@b.example:2222", "fd00::1\nada@corp@c")
+	if got := fmt.Sprint(hosts, err); got != "[{a 0} {ada@b.example:2222 4} {fd00::1 0} {ada@corp@c 0}] <nil>" {
+		t.Fatal(got)
+	}
+	if got := fmt.Sprint(hosts[1].destination(), hosts[2].destination()); got != "[-p 2222 ada@b.example] [fd00::1]" {
+		t.Error(got)
+	}
+	for _, bad := range []string{"", ":", "-oProxyCommand=x", "a,-v", "4/-v", "ada@-v", "0/a", "a,2/a", "a;b", "$(x)@a", strings.Repeat("a,", maxHosts+1)} {
+		if hosts, err := ParseHosts(bad); err == nil {
+			t.Errorf("%q is accepted as %v", bad, hosts)
+		}
+	}
+}
+
+func FuzzParseHosts(f *testing.F) {
+	f.Add("4/ada@node1:22,::1")
+	f.Fuzz(func(t *testing.T, list string) {
+		hosts, _ := ParseHosts(list)
+		for _, h := range hosts {
+			if h.Name[0] == '-' || strings.ContainsAny(h.Name, "$`'\";&|<>() \n") {
+				t.Errorf("%q is accepted", h.Name)
+			}
+		}
+	})
+}
+
+func TestHostsAreTriedAgainWithPauses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		began := time.Now()
+		var tries []time.Duration
+		w := keep([]Host{{Name: "broken"}, {Name: "dies"}}, func(_ context.Context, h Host, w worker) (time.Duration, error) {
+			if h.Name == "broken" {
+				return 0, errors.New("refused")
+			}
+			if tries = append(tries, time.Since(began)); len(tries) > 1 {
+				return 0, errors.New("no route")
+			}
+			w.ready()
+			<-time.After(time.Minute)
+			return time.Minute, errors.New("closed")
+		})
+		defer w.Close()
+		check(t, w.Wait(t.Context()))
+		if _, err := w.Accept(); fmt.Sprint(err) != "no host can be used:\n  broken: refused\n  dies: no route" {
+			t.Error(err)
+		}
+		if got := fmt.Sprint(tries); got != "[0s 1m1s 1m3s 1m7s 1m15s 1m31s]" {
+			t.Error(got)
+		}
+	})
+}
+
+func TestFullConnectionBlocksNoOther(t *testing.T) {
+	here, there := net.Pipe()
+	server, err := yamux.Server(here, sessionConfig())
+	check(t, err)
+	defer server.Close()
+	tunnel := &Tunnel{}
+	tunnel.session, err = yamux.Client(there, sessionConfig())
+	check(t, err)
+	tunnel.requests, tunnel.Socket, err = socketPair()
+	check(t, err)
+	defer tunnel.requests.Close()
+	go tunnel.relay()
+	dial, err := Dialer(tunnel.Socket)
+	check(t, err)
+
+	bulk, err := dial(t.Context(), "")
+	check(t, err)
+	defer bulk.Close()
+	_, err = server.Accept() // and never read
+	check(t, err)
+	_, err = bulk.Write(make([]byte, 256<<10+1)) // more than a new stream's window
+	check(t, err)
+	beats, err := dial(t.Context(), "")
+	check(t, err)
+	_, err = io.WriteString(beats, "beat")
+	check(t, err, beats.Close())
+	accepted, err := server.Accept()
+	check(t, err)
+	if got, err := io.ReadAll(accepted); string(got) != "beat" {
+		t.Errorf("got %q, %v", got, err)
+	}
+	server.Close()
+	<-tunnel.Ended()
+}
+
+// localHost is a client whose ssh command runs a shell on this machine. Its program fails with its last
+// argument of Config.Args as the message.
+type localHost struct {
+	*client
+	folder string // of the versions
+	copied int
+}
+
+// oddArgument must reach the program as it is.
+const oddArgument = `it's "$HOME" \ ! *`
+
+// newLocalHost makes a host whose login runs the given commands first.
+func newLocalHost(t *testing.T, login string) *localHost {
+	longtest.Skip(t)
+	home := filepath.Join(t.TempDir(), "a home")
+	t.Setenv("HOME", home)
+	t.Setenv("XDG_CACHE_HOME", "")
+	check(t, os.Mkdir(home, 0o755),
+		os.WriteFile(home+"/ssh", []byte("#!/bin/sh\n"+login+"\nexec /bin/sh\n"), 0o755),
+		os.WriteFile(home+"/program", []byte("#!/bin/sh\nprintf '%s\\n' \"$3\" >&2; exit 2\n"), 0o755))
+	p, err := openProgram(home + "/program")
+	check(t, err)
+	t.Cleanup(func() { p.file.Close() })
+	h := &localHost{folder: home + "/.cache/millrace/bin", client: &client{
+		ssh: home + "/ssh", program: p, reported: map[Host]string{}, logins: rate.NewLimiter(rate.Inf, 0), copies: semaphore.NewWeighted(maxCopies),
+	}}
+	h.Config = Config{Args: []string{oddArgument}, Logger: slog.New(slog.DiscardHandler), Report: func(s Status) {
+		if s.State == Copying {
+			h.copied++
+		}
+	}}
+	return h
+}
+
+func (h *localHost) fails(t *testing.T, name, want string) {
+	t.Helper()
+	if _, err := h.run(t.Context(), Host{Name: name}, worker{}); !strings.Contains(fmt.Sprint(err), want) {
+		t.Errorf("got %v, want %q", err, want)
+	}
+}
+
+func (h *localHost) holds(t *testing.T, want ...string) {
+	t.Helper()
+	got, _ := filepath.Glob(h.folder + "/*")
+	for i := range got {
+		got[i] = filepath.Base(got[i])
+	}
+	if slices.Sort(want); !slices.Equal(got, want) {
+		t.Errorf("the folder holds %v, want %v", got, want)
+	}
+}
+
+func TestHostsWithOneHomeShareTheProgram(t *testing.T) {
+	h := newLocalHost(t, "umask 0; printf 'Welcome\\nno newline'; echo noise >&2")
+	var runs sync.WaitGroup
+	for i := range 2 * maxCopies {
+		runs.Go(func() { h.fails(t, fmt.Sprint(i), oddArgument) })
+	}
+	runs.Wait()
+	h.holds(t, h.program.sum)
+	if info, err := os.Stat(h.folder); err != nil || info.Mode().Perm() != 0o700 || h.copied > maxCopies {
+		t.Errorf("%d copies into %v, %v", h.copied, info, err)
+	}
+	h.copied = 0
+	h.fails(t, "again", oddArgument)
+	check(t, os.Truncate(filepath.Join(h.folder, h.program.sum, "millrace"), 1))
+	h.fails(t, "truncated", oddArgument)
+	if h.copied != 1 {
+		t.Errorf("%d more copies, want one for the truncated file", h.copied)
+	}
+}
+
+func TestOldVersionsAreRemoved(t *testing.T) {
+	h := newLocalHost(t, "")
+	version := func(digit string) string { return strings.Repeat(digit, 64) }
+	for name, days := range map[string]int{version("1"): 3, version("2"): 4, version("3"): 5, version("4"): 6, "part.old": 3, "part.new": 0, "notes": 9} {
+		path, used := filepath.Join(h.folder, name), time.Now().AddDate(0, 0, -days)
+		check(t, os.MkdirAll(path, 0o700), os.Chtimes(path, used, used))
+	}
+	h.fails(t, "a", oddArgument)
+	h.holds(t, h.program.sum, version("1"), version("2"), version("3"), "part.new", "notes")
+}
+
+func TestWrongProgramIsNotInstalled(t *testing.T) {
+	h := newLocalHost(t, "")
+	h.program.sum = strings.Repeat("0", 64)
+	h.fails(t, "a", "wrong checksum")
+	h.program.system = "Linux sparc"
+	h.fails(t, "a", "another processor")
+	h.holds(t)
+}
+
+func TestReasons(t *testing.T) {
+	for login, want := range map[string]string{
+		"echo '/h/millrace: libc.so.6: version `GLIBC_2.34 not found (required by /h)' >&2; exit 1": "GLIBC_2.34 not found; its glibc",
+		`printf 'Host key verification failed.\r\n' >&2; exit 255`:                                  "check it with: ssh -p 2 a",
+		`printf 'millrace: no\033[2J\nSee: help\n' >&2; exit 2`:                                     "no [2J",
+		"export XDG_CACHE_HOME=/dev/null":                                                           "set XDG_CACHE_HOME",
+		"exec yes":                                                                                  "prints too much",
+		"exit":                                                                                      "without starting a worker",
+	} {
+		newLocalHost(t, login).fails(t, "a:2", want)
+	}
+}
+
+func TestChecksumIsKeptUntilTheProgramChanges(t *testing.T) {
+	dir := t.TempDir()
+	t.Setenv("HOME", dir)
+	t.Setenv("XDG_CACHE_HOME", dir)
+	sum := func(header, rest string, second int64) string {
+		path, written := dir+"/program", time.Unix(second, 0)
+		check(t, os.WriteFile(path, []byte(strings.Repeat(header, headerBytes)+rest), 0o600), os.Chtimes(path, written, written))
+		p, err := openProgram(path)
+		check(t, err)
+		p.file.Close()
+		return p.sum
+	}
+	first, same, later, rebuilt := sum("a", "1", 1), sum("a", "2", 1), sum("a", "2", 2), sum("b", "2", 2)
+	if same != first || later == first || rebuilt == later {
+		t.Error(first, same, later, rebuilt)
+	}
+}

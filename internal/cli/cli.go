@@ -29,6 +29,7 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+	_ "time/tzdata" // many container images have no time zones
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -146,6 +147,9 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	}
 	root.SetArgs(protectComments(args))
 	cmd, err := root.ExecuteContextC(ctx)
+	if cmd.Name() == workerName && cmd.Parent() == root {
+		err = inOneLine(err)
+	}
 	return a.report(a.endReports(ctx, cmd, cmp.Or(err, help.Err())))
 }
 

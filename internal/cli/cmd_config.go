@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -203,6 +204,9 @@ var notSettings = []string{
 	"CONFIG", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
 }
 
+// serviceLink matches the NAME=VALUE that Kubernetes sets in a pod for each Service, such as one named millrace.
+var serviceLink = regexp.MustCompile(`^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_\w+=|PORT=\w+://)`)
+
 // unknownVariables returns a warning for each MILLRACE_ variable that Millrace does not use.
 func (a *app) unknownVariables() (warnings []string) {
 	var known []string
@@ -216,7 +220,7 @@ func (a *app) unknownVariables() (warnings []string) {
 	}
 	for _, variable := range os.Environ() {
 		name, _, _ := strings.Cut(variable, "=")
-		if strings.HasPrefix(name, settings.Prefix) && !slices.Contains(known, name) {
+		if strings.HasPrefix(name, settings.Prefix) && !slices.Contains(known, name) && !serviceLink.MatchString(variable) {
 			warnings = append(warnings, name+" is not a setting: "+api.DidYouMean(name, known, "it has no effect"))
 		}
 	}

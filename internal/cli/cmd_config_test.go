@@ -68,3 +68,15 @@ func TestSettingsInForce(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 }
+
+func TestServiceLinksCauseNoWarning(t *testing.T) {
+	for variable := range strings.FieldsSeq(`PORT=tcp://10.0.0.1:7400 SERVICE_HOST=10.0.0.1 SERVICE_PORT=7400 SERVICE_PORT_GRPC=7400
+		PORT_7400_TCP_ADDR=10.0.0.1 COORDINATOR_PORT_7401_UDP=udp://10.0.0.1:7401 GOSSIP_PORT=7401`) {
+		name, value, _ := strings.Cut(variable, "=")
+		t.Setenv("MILLRACE_"+name, value)
+	}
+	got := strings.Join(new(app).unknownVariables(), "\n")
+	if !strings.Contains(got, "MILLRACE_GOSSIP_PORT is not") || strings.Count(got, "_PORT")+strings.Count(got, "_HOST") != 1 {
+		t.Errorf("want a warning only for the mistaken variable:\n%s", got)
+	}
+}

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"runtime"
 	"runtime/debug"
 	"time"
 
@@ -166,7 +165,7 @@ func addResourceFlags(cmd *cobra.Command) *runOptions {
 
 // finish fills in the defaults that depend on the machine.
 func (o *runOptions) finish() error {
-	o.Slots = cmp.Or(o.Slots, runtime.GOMAXPROCS(0))
+	o.Slots = cmp.Or(o.Slots, embedded.Cores())
 	if o.MemoryBytes == 0 {
 		o.MemoryBytes = embedded.DefaultMemory()
 	}

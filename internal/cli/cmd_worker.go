@@ -8,7 +8,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"runtime"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -147,7 +146,7 @@ func (a *app) workerConfig(c *server.Config) error {
 	if len(c.Join) == 0 && c.Token == "" {
 		c.Join = []string{defaultGossip}
 	}
-	c.Slots, c.TempDir = cmp.Or(c.Slots, runtime.GOMAXPROCS(0)), cmp.Or(c.TempDir, os.TempDir())
+	c.Slots, c.TempDir = cmp.Or(c.Slots, embedded.Cores()), cmp.Or(c.TempDir, os.TempDir())
 	if c.MemoryBytes == 0 {
 		c.MemoryBytes = embedded.FreeMemory()
 	}
@@ -164,6 +163,9 @@ func (a *app) workerConfig(c *server.Config) error {
 	}
 	if a.configFile != "" {
 		c.Programs.Secrets = []string{a.configFile}
+	}
+	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
+		c.Programs.Secrets = append(c.Programs.Secrets, c.Token)
 	}
 	c.Version = Version
 	return nil
@@ -196,4 +198,13 @@ func startError(ctx context.Context, err error) error {
 		return failed(err)
 	}
 	return &exitError{statusUsage, err}
+}
+
+// inOneLine joins the lines of a worker's error, because a pool shows only the last line of a worker that fails.
+func inOneLine(err error) error {
+	exit, ok := errors.AsType[*exitError](err)
+	if !ok || !strings.Contains(err.Error(), "\n") {
+		return err
+	}
+	return &exitError{exit.status, errors.New(strings.ReplaceAll(strings.TrimSpace(err.Error()), "\n", "; "))}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/store/open"
 	"github.com/millrace/millrace/internal/supervisor"
 	"github.com/millrace/millrace/internal/telemetry"
@@ -74,6 +75,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		Settings: childSettings{*c, a.command, a.level, a.logFormat, a.json}, Files: files,
 		MemoryBytes: c.MemoryBytes + reserve,
 		MemoryName:  fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
+		Patience:    c.IdleExit,
 		Drain:       ctx.Done(), Stop: a.stopNow.Done(), Kill: tunnel.kill, Logger: logger.With("worker", c.Name),
 	})
 	if err != nil {
@@ -103,7 +105,7 @@ func (a *app) childMain(ctx context.Context) int {
 	}
 	a.flushTraces()
 	child.Exits() // not deferred: a panic is a crash
-	return a.report(err)
+	return a.report(inOneLine(err))
 }
 
 // runChild runs the worker. It obeys both the supervisor and signals, because a terminal or a service
@@ -121,6 +123,11 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	}
 	if err != nil {
 		return failed(err)
+	}
+	c.KeysRenewed = func(keys identity.Content) { // the token may have expired when the next child starts
+		next := s
+		next.Worker.Keys = keys
+		_ = child.Started(next) // these settings were encoded before
 	}
 	limitWorkerMemory(c.MemoryBytes)
 	w, err := server.New(ctx, c)

@@ -4,33 +4,11 @@ import (
 	"context"
 	"errors"
 	"io"
-	"os"
-	"path/filepath"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 )
-
-func TestGroupMemoryIsWhatTheTightestGroupLeaves(t *testing.T) {
-	root := t.TempDir()
-	inner := filepath.Join(root, "a", "b")
-	if err := os.MkdirAll(inner, 0o700); err != nil {
-		t.Fatal(err)
-	}
-	for path, text := range map[string]string{
-		filepath.Join(root, "self"): "0::/a/b\n",
-		inner + "/memory.max":       "max\n", inner + "/memory.current": "5\n",
-		root + "/a/memory.max": "1000\n", root + "/a/memory.current": "400\n",
-	} {
-		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if got := groupMemory(filepath.Join(root, "self"), root); got != 600 {
-		t.Errorf("%d bytes, want 600", got)
-	}
-}
 
 func TestDefaultMemoryIsBounded(t *testing.T) {
 	if m := DefaultMemory(); m < minDefaultMemory || m > maxDefaultMemory {

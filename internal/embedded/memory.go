@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"math"
 	"os"
-	"path/filepath"
 	"strconv"
 	"strings"
 )
@@ -26,43 +25,8 @@ func DefaultMemory() int64 { return min(FreeMemory(), maxDefaultMemory) }
 // free memory of the machine or of the cgroup, whichever is less. It is rounded down to whole MiB, and
 // is at least 64 MiB.
 func FreeMemory() int64 {
-	free := min(groupMemory("/proc/self/cgroup", "/sys/fs/cgroup"), availableMemory("/proc/meminfo"))
+	free := min(groupMemory(system), availableMemory("/proc/meminfo"))
 	return int64(max(float64(free)*memoryShare, minDefaultMemory)) &^ (1<<20 - 1)
-}
-
-// groupMemory returns how many more bytes this process may use before it reaches a cgroup (version 2)
-// limit. The limits of parent cgroups count too. If there is no limit, it returns math.MaxInt64.
-// Outside tests, the arguments are /proc/self/cgroup and /sys/fs/cgroup.
-func groupMemory(self, root string) int64 {
-	left := int64(math.MaxInt64)
-	data, err := os.ReadFile(self)
-	if err != nil {
-		return left
-	}
-	group, ok := strings.CutPrefix(strings.TrimSpace(string(data)), "0::")
-	if !ok {
-		return left
-	}
-	for dir := filepath.Join(root, group); len(dir) >= len(root); dir = filepath.Dir(dir) {
-		limit, used := readNumber(filepath.Join(dir, "memory.max")), readNumber(filepath.Join(dir, "memory.current"))
-		if limit >= 0 {
-			left = min(left, max(limit-max(used, 0), 0))
-		}
-	}
-	return left
-}
-
-// readNumber reads a file that holds a number. It returns -1 if the file is missing or says "max".
-func readNumber(path string) int64 {
-	data, err := os.ReadFile(path)
-	if err != nil {
-		return -1
-	}
-	n, err := strconv.ParseInt(strings.TrimSpace(string(data)), 10, 64)
-	if err != nil {
-		return -1
-	}
-	return n
 }
 
 // availableMemory returns how many bytes the machine can allocate without swapping. It returns

@@ -28,9 +28,13 @@ type Config struct {
 	// Join lists the seed members as "host:port". A name means all addresses that it resolves
 	// to, and is resolved again periodically.
 	Join []string
+	// Optional means that the member also works without gossip. Unreachable seeds are then logged only once.
+	Optional bool
 	// KeyFile is the path of the cluster's key file. Without it, gossip is neither encrypted nor
 	// authenticated.
 	KeyFile string
+	// ReadKeys replaces an empty KeyFile for keys that are in memory; may be nil.
+	ReadKeys func() ([]byte, error)
 	// Profile is "lan", "wan" or "local". The default is "local" if the advertised address is
 	// loopback, and "lan" otherwise.
 	Profile string

@@ -68,9 +68,12 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	g := &Gossip{config: c, log: cmp.Or(c.Logger, slog.Default()), changed: make(chan struct{}, 1), ended: make(chan struct{}, 1)}
 	g.meta.Store(&meta)
 	if c.KeyFile != "" {
-		if g.keys, err = OpenKeys("gossip", c.KeyFile, g.log); err != nil {
-			return nil, err
-		}
+		g.keys, err = OpenKeys("gossip", c.KeyFile, g.log)
+	} else if c.ReadKeys != nil {
+		g.keys, err = openKeys("gossip", "", c.ReadKeys, g.log)
+	}
+	if err != nil {
+		return nil, err
 	}
 	g.alive, g.end = context.WithCancel(context.WithoutCancel(ctx))
 	if err := g.start(ctx); err != nil {

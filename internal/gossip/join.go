@@ -29,6 +29,7 @@ type joiner struct {
 	targets  []target
 	answered map[netip.AddrPort]time.Time
 	pause    time.Duration // the previous backoff
+	noted    bool          // an optional member has logged a failure
 }
 
 // target is a parsed entry of Config.Join.
@@ -162,5 +163,11 @@ func (j *joiner) warnFailed(a netip.AddrPort, err error) {
 		j.warn(why, "from", a.Addr().String())
 		return
 	}
-	j.warn("cannot join", "member", fmt.Sprintf("%s: %s", a, explainJoinError(a.String(), err.Error())))
+	switch member := fmt.Sprintf("%s: %s", a, explainJoinError(a.String(), err.Error())); {
+	case !j.config.Optional:
+		j.warn("cannot join", "member", member)
+	case !j.noted:
+		j.noted = true
+		j.log.Info("gossip gets no answer; the worker can do without it", "member", member)
+	}
 }

@@ -76,7 +76,8 @@ func parseKey(line string) ([]byte, error) {
 // KeyFile is a file of keys, one per line, that can change while the process runs.
 type KeyFile struct {
 	purpose string // "gossip" or "lease", for messages
-	path    string
+	path    string // empty for keys in memory
+	read    func() ([]byte, error)
 	ring    *memberlist.Keyring
 	log     *slog.Logger
 	last    string // the content and the error of the last read
@@ -84,7 +85,11 @@ type KeyFile struct {
 
 // OpenKeys reads a key file. The purpose names the file in messages.
 func OpenKeys(purpose, path string, log *slog.Logger) (*KeyFile, error) {
-	f := &KeyFile{purpose: purpose, path: path, ring: &memberlist.Keyring{}, log: log}
+	return openKeys(purpose, path, func() ([]byte, error) { return os.ReadFile(path) }, log)
+}
+
+func openKeys(purpose, path string, read func() ([]byte, error), log *slog.Logger) (*KeyFile, error) {
+	f := &KeyFile{purpose: purpose, path: path, read: read, ring: &memberlist.Keyring{}, log: log}
 	if _, err := f.load(); err != nil {
 		return nil, fmt.Errorf("%s key file %s: %w", purpose, path, err)
 	}
@@ -125,7 +130,7 @@ func (f *KeyFile) refresh() {
 // load installs the file's keys if its content has changed. It compares the content, because
 // reordering the keys changes neither the size nor, on some file systems, the time.
 func (f *KeyFile) load() (changed bool, err error) {
-	text, err := os.ReadFile(f.path)
+	text, err := f.read()
 	read := fmt.Sprint(string(text), err)
 	if changed, f.last = read != f.last, read; !changed || err != nil {
 		return changed, err

@@ -47,8 +47,9 @@ type Conn interface {
 // Own is a folder with a process's own certificate, which is obtained with a token and then
 // renewed regularly. The certificate's private keys are generated locally and never sent.
 type Own struct {
-	dir string
-	mu  sync.Mutex // serializes Refresh
+	dir    string
+	memory *memory    // replaces the folder; see OwnInMemory
+	mu     sync.Mutex // serializes Refresh
 }
 
 // OpenOwn opens the certificate in a folder, and creates the folder if necessary. A token,
@@ -62,14 +63,14 @@ func OpenOwn(dir string, token *Token) (*Own, error) {
 	if token == nil {
 		return o, nil
 	}
-	errExpired := token.checkExpiry(time.Now())
+	content, errExpired := token.Content()
 	if cert, err := o.leaf(); err == nil && time.Now().Before(cert.NotAfter) && (errExpired != nil || token.predates(cert)) {
 		return o, nil
 	}
 	if errExpired != nil {
 		return nil, errExpired
 	}
-	return o, o.save(token.cert.PrivateKey, token.cert.Leaf.Raw, token.authorities(), token.gossipKeys)
+	return o, o.save(content)
 }
 
 // Files returns the paths of the certificate, its key and the CAs.
@@ -89,12 +90,26 @@ func (o *Own) GossipKeyFile() string {
 
 // Servers are the coordinators' addresses at the last renewal, each as HOST:PORT.
 func (o *Own) Servers() []string {
-	text, _ := os.ReadFile(filepath.Join(o.dir, ownServers)) // missing before the first renewal
+	text, _ := o.read(ownServers) // missing before the first renewal
 	return strings.Fields(string(text))
 }
 
+// GossipKeys returns the content of the file of gossip keys.
+func (o *Own) GossipKeys() ([]byte, error) { return o.read(ownKeys) }
+
+func (o *Own) read(name string) ([]byte, error) {
+	if o.memory != nil {
+		return o.memory.read(name), nil
+	}
+	return os.ReadFile(filepath.Join(o.dir, name))
+}
+
 func (o *Own) leaf() (*x509.Certificate, error) {
-	pair, err := tls.LoadX509KeyPair(o.Files().Cert, o.Files().Key)
+	text, err := o.read(ownPair)
+	if err != nil {
+		return nil, err
+	}
+	pair, err := tls.X509KeyPair(text, text)
 	return pair.Leaf, err
 }
 
@@ -146,39 +161,48 @@ func (o *Own) renew(ctx context.Context, name string, dial func() (Conn, error))
 	if err != nil {
 		return nil, api.AsError(err)
 	}
-	if err := o.save(key, got.GetCertificate(), got.GetAuthorities(), got.GetGossipKeys()); err != nil {
-		return nil, fmt.Errorf("the new certificate: %w", err)
-	}
-	if err := replaceFile(filepath.Join(o.dir, ownServers), []byte(strings.Join(got.GetCoordinators(), "\n"))); err != nil {
+	content, err := contentOf(key, got.GetCertificate(), got.GetAuthorities(), got.GetGossipKeys())
+	if err != nil {
 		return nil, err
+	}
+	content[ownServers] = []byte(strings.Join(got.GetCoordinators(), "\n"))
+	if err := o.save(content); err != nil {
+		return nil, fmt.Errorf("the new certificate: %w", err)
 	}
 	return o.leaf()
 }
 
-// save validates and writes the files, the certificate last.
-func (o *Own) save(key crypto.PrivateKey, cert, authorities, gossipKeys []byte) error {
+func contentOf(key crypto.PrivateKey, cert, authorities, gossipKeys []byte) (Content, error) {
 	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	pair := append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
 		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})...)
-	f := o.Files()
-	if _, err := f.Parse(pair, pair, authorities); err != nil {
+	return Content{ownPair: pair, mtls.CAFile: authorities, ownKeys: gossipKeys}, nil
+}
+
+// save validates and writes the files, the certificate last. It removes a file without content.
+func (o *Own) save(c Content) error {
+	keys, err := c.parse(o.Files())
+	if err != nil {
 		return err
 	}
-	keys := filepath.Join(o.dir, ownKeys)
-	if len(gossipKeys) == 0 {
-		if err := os.Remove(keys); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if o.memory != nil {
+		o.memory.replace(c, keys)
+		return nil
+	}
+	for _, name := range []string{ownServers, ownKeys, mtls.CAFile, ownPair} {
+		if path := filepath.Join(o.dir, name); len(c[name]) > 0 {
+			err = replaceFile(path, c[name])
+		} else if err = os.Remove(path); errors.Is(err, fs.ErrNotExist) {
+			err = nil
+		}
+		if err != nil {
 			return err
 		}
-	} else if err := replaceFile(keys, gossipKeys); err != nil {
-		return err
 	}
-	if err := replaceFile(f.CA, authorities); err != nil {
-		return err
-	}
-	return replaceFile(f.Cert, pair)
+	return nil
 }
 
 // replaceFile writes a file atomically. Only its owner can read it.

@@ -71,7 +71,7 @@ func (c *Child) obey(orders *json.Decoder) {
 	die()
 }
 
-// Started reports that the child's settings work. Its successors get the given settings.
+// Started reports that the child's settings work. Its successors get the settings of its last call.
 func (c *Child) Started(settings any) error {
 	encoded, err := json.Marshal(settings)
 	if err == nil {

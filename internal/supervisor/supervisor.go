@@ -29,6 +29,8 @@ type Config struct {
 	Drain, Stop <-chan struct{}
 	// Kill is closed after Stop, to kill a child that is still there. It may be nil.
 	Kill <-chan struct{}
+	// Patience is how long Run goes on while no child starts; 0 means forever.
+	Patience time.Duration
 	// Logger gets a line for each crash.
 	Logger *slog.Logger
 }
@@ -85,6 +87,7 @@ func Run(c Config) (status int, err error) {
 		return 0, err
 	}
 	killOrphans := adoptOrphans()
+	var lastWorked time.Time
 	for count, interval := uint32(1), minInterval; ; count++ {
 		began := time.Now()
 		e := c.runChild(b)
@@ -98,6 +101,9 @@ func Run(c Config) (status int, err error) {
 			return 0, e.crash
 		case started:
 			b.Settings, b.Crash, interval = e.settings, e.crash, minInterval
+			lastWorked = time.Now()
+		case c.Patience > 0 && time.Since(lastWorked) > c.Patience:
+			return 0, e.crash
 		default: // the earlier crash stays, because no child has reported it yet
 			interval = min(2*interval, maxInterval)
 		}

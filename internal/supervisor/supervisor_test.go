@@ -142,6 +142,21 @@ was killed by SIGKILL, perhaps because the system ran out of memory
 	}
 }
 
+func TestPatienceEnds(t *testing.T) {
+	null, err := os.Open(os.DevNull)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer null.Close()
+	_, err = Run(Config{
+		Settings: []string{"kill", "fail at start", "end"}, Files: []*os.File{null}, MemoryBytes: 1 << 40,
+		Patience: 1, Logger: slog.New(slog.DiscardHandler),
+	})
+	if err == nil || !strings.Contains(err.Error(), "status 2") {
+		t.Errorf("want the failure of the second child: %v", err)
+	}
+}
+
 func TestNoteOutlivesChildrenThatFailToStart(t *testing.T) {
 	for _, deed := range []string{"crash at start", "fail at start"} {
 		if got := supervise(t, 1<<40, "restart", deed, "end").rest(); got != "first\ngave up, with a note\n" {

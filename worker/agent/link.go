@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"runtime"
+	"slices"
 	"sync"
 	"time"
 
@@ -207,12 +208,15 @@ func (a *Agent) attached(from grpc.ClientStream, r *pb.Attached) {
 // lost describes the end of the last session. An attach resets it.
 type lost struct {
 	err      *api.Error
-	logged   string // the last message that was logged
+	logged   []string // the messages that were logged since loggedAt
 	loggedAt time.Time
 }
 
 // repeatAfter is the least time between two log lines about the same problem.
 const repeatAfter = 30 * time.Second
+
+// maxLost limits the lines about lost sessions within repeatAfter. Their messages may differ only by a port.
+const maxLost = 5
 
 // broken handles the end of a session, unless the worker has already replaced it.
 func (a *Agent) broken(l *link, err error) {
@@ -224,8 +228,12 @@ func (a *Agent) broken(l *link, err error) {
 	}
 	a.lost.err = api.AsError(err)
 	why, message := whyBroken(a.lost.err), a.lost.err.Message
-	if why != session.Elsewhere && (message != a.lost.logged || time.Since(a.lost.loggedAt) >= repeatAfter) {
-		a.lost.logged, a.lost.loggedAt = message, time.Now()
+	if time.Since(a.lost.loggedAt) >= repeatAfter {
+		a.lost.logged, a.lost.loggedAt = nil, time.Now()
+	}
+	isNews := !slices.Contains(a.lost.logged, message) && (why != session.Lost || len(a.lost.logged) < maxLost)
+	if why != session.Elsewhere && isNews {
+		a.lost.logged = append(a.lost.logged, message)
 		switch log := a.log.With("session", uint64(l.number), "error", message); why {
 		case session.Refused:
 			log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.GiveUpAfter)

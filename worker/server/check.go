@@ -60,7 +60,7 @@ func (c Config) check() error {
 		"%d bytes for temporary files: a worker needs at least %d (--temp-bytes)", c.TempBytes, minTemp)
 	require(c.Until.IsZero() || time.Until(c.Until) > session.DrainBefore,
 		"the worker must end at %s, which leaves no time for a batch: it needs more than %v (--until)", c.Until.Format(time.RFC3339), session.DrainBefore)
-	return errors.Join(append(faults, c.Watch.Check(c.TLS.Set(), c.Insecure))...)
+	return errors.Join(append(faults, c.Watch.Check(c.hasTLS(), c.Insecure))...)
 }
 
 // splitAddress parses HOST:PORT with a numeric port.

@@ -44,11 +44,17 @@ type Config struct {
 	// TLS names the certificate files. Without them, connections are unencrypted.
 	TLS identity.Files
 	// Token replaces TLS: the worker exchanges it for a certificate, which it renews automatically.
-	// The certificate and the gossip keys are stored in the user's state folder. After the
-	// exchange, the token may expire.
+	// The certificate and the gossip keys are stored in the user's state folder, or for a pool's
+	// worker only in memory. After the exchange, the token may expire.
 	Token string
 	// CertFolder holds the certificate that the worker gets for a token. Reserve sets it.
 	CertFolder string
+	// Keys replace CertFolder for a pool's worker. Reserve sets them.
+	Keys identity.Content
+	// KeysRenewed gets the Keys for the worker's next process; may be nil.
+	KeysRenewed func(identity.Content) `json:"-"`
+	// TokenAddresses are the coordinators in Token. The worker dials them even without gossip. Reserve sets them.
+	TokenAddresses identity.Addresses
 	// Insecure allows access from other machines without TLS or a gossip key.
 	Insecure bool
 	// Watch has the telemetry addresses.
@@ -114,7 +120,7 @@ type Config struct {
 func (c Config) withDefaults() Config {
 	c.Name = cmp.Or(c.Name, randomName())
 	c.Slots = cmp.Or(c.Slots, runtime.GOMAXPROCS(0))
-	if c.TLS.Set() { // enrol has already set TLS if there is a token
+	if c.hasTLS() {
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.On)
 	}
 	if c.Logger == nil {
@@ -122,6 +128,11 @@ func (c Config) withDefaults() Config {
 	}
 	return c
 }
+
+// hasTLS reports whether an enrolled worker has a certificate.
+func (c Config) hasTLS() bool { return c.TLS.Set() || c.Keys != nil }
+
+func (c Config) hasGossipKey() bool { return c.GossipKeyFile != "" || c.Keys.HasGossipKeys() }
 
 // randomName returns the host name with a random suffix, so that several workers on one machine
 // get distinct names.

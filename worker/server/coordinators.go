@@ -5,6 +5,7 @@ import (
 	"context"
 	"log/slog"
 	"maps"
+	"math/rand/v2"
 	"net"
 	"slices"
 	"strings"
@@ -36,11 +37,12 @@ const (
 	windowBytes = 4 << 20
 )
 
-// coordinators tracks the coordinators that gossip knows.
+// coordinators tracks the coordinators that gossip or a token names.
 type coordinators struct {
-	log      *slog.Logger
-	options  []grpc.DialOption
-	tunneled bool
+	log       *slog.Logger
+	options   []grpc.DialOption
+	fromToken func() []string
+	tunneled  bool
 
 	mu      sync.Mutex
 	members map[process]gossip.Member
@@ -53,8 +55,8 @@ type process struct {
 	incarnation uint64
 }
 
-func newCoordinators(creds credentials.TransportCredentials, log *slog.Logger) *coordinators {
-	return &coordinators{log: log, members: map[process]gossip.Member{}, options: []grpc.DialOption{
+func newCoordinators(creds credentials.TransportCredentials, fromToken func() []string, log *slog.Logger) *coordinators {
+	return &coordinators{log: log, fromToken: fromToken, members: map[process]gossip.Member{}, options: []grpc.DialOption{
 		grpc.WithTransportCredentials(creds), grpc.WithDisableServiceConfig(),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: firstPause, Multiplier: 1.6, Jitter: 0.2, MaxDelay: longestPause},
@@ -117,11 +119,13 @@ func (c *coordinators) observe(m gossip.Member) (leads bool) {
 }
 
 // known returns the coordinators' addresses, with the latest leader first. Coordinators that gossip
-// considers dead come last: gossip may be wrong.
+// considers dead follow: gossip may be wrong. The token's addresses come last. Their order is random, so
+// that a standby which can't name a reachable leader isn't asked every time.
 func (c *coordinators) known() []string {
 	if c.tunneled {
 		return []string{anyCoordinator}
 	}
+	others := c.fromToken()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	members := slices.SortedFunc(maps.Values(c.members), func(a, b gossip.Member) int {
@@ -133,6 +137,11 @@ func (c *coordinators) known() []string {
 	var addresses []string
 	for _, m := range members {
 		addresses = append(addresses, m.Addresses...)
+	}
+	for _, i := range rand.Perm(len(others)) {
+		if !slices.Contains(addresses, others[i]) {
+			addresses = append(addresses, others[i])
+		}
 	}
 	return addresses
 }

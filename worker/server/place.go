@@ -31,7 +31,7 @@ func (c Config) place(ctx context.Context) (Config, error) {
 		}
 		c.Gossip = net.JoinHostPort(host, port)
 	}
-	err := identity.CheckExposure(identity.Worker, c.TLS.Set(), c.GossipKeyFile != "", c.Insecure, c.Gossip)
+	err := identity.CheckExposure(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Insecure, c.Gossip)
 	if err != nil && !explicit && !c.resolves(ctx) {
 		err = fmt.Errorf("no --join address resolves (%s), so the worker guessed its own address; correct the name, or set --gossip; with the guessed address: %w", strings.Join(c.Join, ", "), err)
 	}
@@ -57,7 +57,7 @@ func (c Config) host(ctx context.Context) (string, error) {
 
 // warnExposed logs the unprotected access that --insecure has allowed.
 func (c Config) warnExposed() {
-	if open := identity.Exposure(identity.Worker, c.TLS.Set(), c.GossipKeyFile != "", c.Gossip); open != "" {
+	if open := identity.Exposure(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Gossip); open != "" {
 		c.Logger.Warn(open+", as --insecure says", "worker", c.Name)
 	}
 }

@@ -12,9 +12,9 @@ import (
 // Reservation holds a worker's name, its certificate folder and its gossip ports. A supervisor keeps it
 // while it replaces the worker's process.
 type Reservation struct {
-	// Config has all defaults and the ports. It has the certificate folder in place of a token.
+	// Config has all defaults and the ports. It has the certificate folder or Keys in place of a token.
 	Config Config
-	lock   *os.File // keeps other workers out of the certificate folder; nil without a token
+	lock   *os.File // keeps other workers out of the certificate folder; nil if there is none
 }
 
 // Reserve completes a configuration, and takes the things that it names. An error with the code

@@ -6,10 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/worker/agent"
 )
 
 const (
@@ -40,6 +42,10 @@ func (s *Server) Run(parent context.Context) error {
 	var probe sync.WaitGroup
 	probe.Go(func() { s.roots.Probe(background, s.warnAboutRoot) })
 	err := s.agent.Run(ctx)
+	if errors.Is(err, agent.ErrNoCoordinator) && !s.config.Tunneled {
+		tried := append(s.coordinators.known(), "gossip at "+strings.Join(s.config.Join, ", "))
+		err = fmt.Errorf("%w; it tried %s: check that the coordinator runs, its --advertise, and firewalls", err, strings.Join(tried, ", "))
+	}
 	faults := []error{withoutCanceled(err)}
 	if errors.Is(err, context.Canceled) {
 		faults = append(faults, context.Cause(parent)) // nil if gossip ended; its error is added below

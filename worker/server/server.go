@@ -1,5 +1,5 @@
-// Package server is the worker process: it joins gossip, finds the leader through it, and runs the
-// worker's agent. It decides addresses, credentials and shutdown, but not which batches run. The
+// Package server is the worker process: it joins gossip, finds the leader through it or a token, and
+// runs the worker's agent. It decides addresses, credentials and shutdown, but not which batches run. The
 // worker dials the coordinator; it needs inbound access only for gossip and health checks.
 //
 // This package is not part of the public API, and makes no compatibility promise.
@@ -9,6 +9,8 @@ import (
 	"context"
 	"errors"
 	"path/filepath"
+	"slices"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/credentials/insecure"
@@ -32,6 +34,7 @@ type Server struct {
 	roots        *roots.Roots
 	network      *network.Rules
 	coordinators *coordinators
+	leader       atomic.Value // the address that the agent asked for last; may be empty
 	agent        *agent.Agent
 	gossip       *gossip.Gossip // nil with a tunnel
 	watched      *telemetry.Server
@@ -62,10 +65,13 @@ func (s *Server) open() error {
 	if s.config.CertFolder != "" {
 		s.own, ownErr = identity.OpenOwn(s.config.CertFolder, nil)
 	}
-	if s.config.TLS.Set() {
-		if s.keeper, tlsErr = identity.Open(s.config.TLS); tlsErr == nil {
-			s.keeper.LogTo(s.config.Logger)
-		}
+	if s.config.Keys != nil {
+		s.own, s.keeper, ownErr = identity.OwnInMemory(s.config.Keys, s.config.KeysRenewed)
+	} else if s.config.TLS.Set() {
+		s.keeper, tlsErr = identity.Open(s.config.TLS)
+	}
+	if s.keeper != nil {
+		s.keeper.LogTo(s.config.Logger)
 	}
 	for _, path := range s.secrets() {
 		if _, err := s.roots.Real(path); err == nil && s.roots != nil {
@@ -92,10 +98,15 @@ func (s *Server) join(ctx context.Context) (err error) {
 	if c.Tunneled {
 		return nil
 	}
+	var readKeys func() ([]byte, error)
+	if c.Keys.HasGossipKeys() {
+		readKeys = s.own.GossipKeys
+	}
 	s.gossip, err = gossip.Start(ctx, gossip.Config{
 		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker,
 		Bind: c.Gossip, Ports: c.Ports, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
 		Slots: c.Slots, Zone: c.Zone, Version: c.Version, Resolve: c.Resolve, Logger: c.Logger,
+		ReadKeys: readKeys, Optional: slices.Equal(c.Join, c.TokenAddresses.Gossip),
 	})
 	return err
 }
@@ -110,7 +121,7 @@ func (s *Server) makeAgent() (err error) {
 	if s.keeper != nil {
 		credentials = s.keeper.ClientCredentials(identity.Coordinator)
 	}
-	s.coordinators = newCoordinators(credentials, c.Logger)
+	s.coordinators = newCoordinators(credentials, s.tokenServers, c.Logger)
 	if c.Tunneled {
 		s.coordinators.useTunnel(c.Tunnel)
 	}

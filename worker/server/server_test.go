@@ -272,7 +272,7 @@ func TestACoordinatorThatMoves(t *testing.T) {
 
 // Where there are several coordinators the latest leader is asked first, and the dead last.
 func TestTheLeaderIsAskedFirst(t *testing.T) {
-	c := newCoordinators(insecure.NewCredentials(), quiet())
+	c := newCoordinators(insecure.NewCredentials(), new(Server).tokenServers, quiet())
 	if _, err := c.dial(""); api.CodeOf(err) != api.Unavailable {
 		t.Errorf("nobody is known: %v", err)
 	}

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 
+	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/agent"
@@ -19,6 +21,7 @@ const ownPrefix = "worker-"
 
 // enrol configures a worker that has a token to use its own certificate. After a restart, the
 // worker reuses the certificate and its name. The returned lock keeps other workers from sharing them.
+// A pool's worker is replaced and never restarted, so its keys stay in memory.
 func (c Config) enrol() (Config, *os.File, error) {
 	if c.Token == "" {
 		return c, nil, nil
@@ -33,8 +36,15 @@ func (c Config) enrol() (Config, *os.File, error) {
 	if err != nil {
 		return c, nil, fmt.Errorf("--token: %w", err)
 	}
+	c.Token, c.TokenAddresses = "", token.Addresses()
 	if len(c.Join) == 0 {
-		c.Join = token.Addresses().Gossip
+		c.Join = c.TokenAddresses.Gossip
+	}
+	if c.Labels[api.PoolLabel] != "" {
+		if c.Keys, err = token.Content(); err != nil {
+			err = fmt.Errorf("--token: %w", err)
+		}
+		return c, nil, err
 	}
 	state, err := store.StateFolder()
 	if err != nil {
@@ -50,7 +60,7 @@ func (c Config) enrol() (Config, *os.File, error) {
 		_, _ = os.Remove(lock.Name()), os.Remove(dir) // a folder with other files stays
 		return c, nil, errors.Join(fmt.Errorf("--token: %w", err), lock.Close())
 	}
-	c.Token, c.CertFolder, c.TLS = "", dir, cert.Files()
+	c.CertFolder, c.TLS = dir, cert.Files()
 	if c.GossipKeyFile == "" {
 		c.GossipKeyFile = cert.GossipKeyFile()
 	}
@@ -99,6 +109,7 @@ func lockFolder(dir string) (*os.File, error) {
 
 // dial connects to a coordinator, after renewing the certificate if that is due.
 func (s *Server) dial(address string) (agent.Conn, error) {
+	s.leader.Store(address)
 	if err := s.refresh(context.Background()); err != nil {
 		return nil, err
 	}
@@ -110,5 +121,14 @@ func (s *Server) refresh(ctx context.Context) error {
 	if s.own == nil {
 		return nil
 	}
-	return s.own.Refresh(ctx, s.config.Name, s.config.Logger, func() (identity.Conn, error) { return s.coordinators.dial("") })
+	leader, _ := s.leader.Load().(string) // only the leader signs
+	return s.own.Refresh(ctx, s.config.Name, s.config.Logger, func() (identity.Conn, error) { return s.coordinators.dial(leader) })
+}
+
+// tokenServers returns the coordinators' addresses from the token, and from the last renewal.
+func (s *Server) tokenServers() []string {
+	if s.own == nil {
+		return nil
+	}
+	return slices.Concat(s.config.TokenAddresses.Servers, s.own.Servers())
 }

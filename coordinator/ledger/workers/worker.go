@@ -116,7 +116,10 @@ func (w *Worker) reportedDead() bool { return meansDead(w.Opinion()) || w.portCl
 
 // Left reports whether the worker announced its shutdown and is gone.
 func (w *Worker) Left() bool {
-	exited := w.Draining && w.portClosed
+	// Without gossip there is no port to probe. Forgetting a live worker is harmless, unless it has leases
+	// or may have missed an operator's order to drain.
+	unwatched := w.opinion == pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && w.Leases == 0 && w.DrainBy == 0
+	exited := w.Draining && (w.portClosed || unwatched)
 	return !w.Attached && (exited || w.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
 }
 

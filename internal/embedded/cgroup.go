@@ -1,0 +1,127 @@
+package embedded
+
+import (
+	"io/fs"
+	"math"
+	"os"
+	"path"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// system is the root of the file system.
+var system = os.DirFS("/")
+
+// Cores returns how many cores this process can use, given its CPU affinity and the quotas of its cgroups.
+// The variable GOMAXPROCS overrides both.
+func Cores() int {
+	if os.Getenv("GOMAXPROCS") != "" {
+		return runtime.GOMAXPROCS(0)
+	}
+	return min(runtime.GOMAXPROCS(0), groupCores(system)) // Go ignores a parent's quota, and raises a quota to 2
+}
+
+// groupCores returns the tightest CPU quota in cores, rounded up; math.MaxInt if there is none.
+func groupCores(root fs.FS) int {
+	cores := math.MaxInt
+	for _, g := range groups(root, "cpu") {
+		words := g.words("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")
+		if quota, period := number(words, 0), number(words, 1); quota > 0 && period > 0 {
+			cores = min(cores, int((quota-1)/period+1))
+		}
+	}
+	return cores
+}
+
+// groupMemory returns how many more bytes this process may use before it reaches a cgroup's limit;
+// math.MaxInt64 if there is none. Cached files count as free, because the kernel drops them when needed.
+func groupMemory(root fs.FS) int64 {
+	left := int64(math.MaxInt64)
+	for _, g := range groups(root, "memory") {
+		stat := g.words("memory.stat")
+		cached := max(field(stat, "active_file")+field(stat, "inactive_file"), field(stat, "total_active_file")+field(stat, "total_inactive_file"))
+		used := max(number(g.words("memory.current", "memory.usage_in_bytes"), 0)-cached, 0)
+		for _, limit := range []int64{
+			number(g.words("memory.max", "memory.limit_in_bytes"), 0), number(g.words("memory.high"), 0),
+			field(stat, "hierarchical_memory_limit"), // includes the parents that a container can't see
+		} {
+			if limit > 0 {
+				left = min(left, max(limit-used, 0))
+			}
+		}
+	}
+	return left
+}
+
+// group is the folder of a cgroup. Versions 1 and 2 have different files there.
+type group struct {
+	root   fs.FS
+	folder string
+}
+
+// groups returns this process's cgroup for a controller, and its visible parents.
+func groups(root fs.FS, controller string) (all []group) {
+	own, kind := ownGroup(root, controller)
+	mounts, _ := fs.ReadFile(root, "proc/self/mountinfo")
+	for line := range strings.Lines(string(mounts)) {
+		before, after, _ := strings.Cut(line, " - ")
+		mount, source := strings.Fields(before), strings.Fields(after)
+		if len(mount) < 5 || len(source) < 3 || source[0] != kind {
+			continue
+		}
+		top, point := mount[3], mount[4] // a container may mount only a part of the hierarchy
+		below, visible := strings.CutPrefix(own+"/", strings.TrimSuffix(top, "/")+"/")
+		if !visible || kind == "cgroup" && !listed(source[2], controller) {
+			continue
+		}
+		for dir := path.Clean("/" + below); dir != "/"; dir = path.Dir(dir) {
+			all = append(all, group{root, point + dir})
+		}
+		all = append(all, group{root, point})
+	}
+	return all
+}
+
+// ownGroup returns the path of this process's cgroup for a controller, and the type of its file system.
+func ownGroup(root fs.FS, controller string) (own, kind string) {
+	text, _ := fs.ReadFile(root, "proc/self/cgroup")
+	for line := range strings.Lines(string(text)) {
+		switch parts := strings.SplitN(strings.TrimSpace(line), ":", 3); {
+		case len(parts) < 3:
+		case listed(parts[1], controller):
+			return parts[2], "cgroup"
+		case parts[1] == "":
+			own, kind = parts[2], "cgroup2"
+		}
+	}
+	return own, kind
+}
+
+func listed(list, name string) bool { return slices.Contains(strings.Split(list, ","), name) }
+
+// words returns the words in the named files. It skips missing files.
+func (g group) words(files ...string) (all []string) {
+	for _, name := range files {
+		text, _ := fs.ReadFile(g.root, path.Join(".", g.folder, name))
+		all = append(all, strings.Fields(string(text))...)
+	}
+	return all
+}
+
+// number parses a word. A missing word and "max" give 0.
+func number(words []string, i int) (n int64) {
+	if i < len(words) {
+		n, _ = strconv.ParseInt(words[i], 10, 64)
+	}
+	return n
+}
+
+// field returns the number after a name, or 0.
+func field(words []string, name string) int64 {
+	if i := slices.Index(words, name); i >= 0 {
+		return number(words, i+1)
+	}
+	return 0
+}

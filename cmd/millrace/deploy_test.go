@@ -17,8 +17,6 @@ import (
 	"time"
 
 	"github.com/goccy/go-yaml"
-
-	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 const deploy = "../../deploy"
@@ -253,44 +251,4 @@ func TestDeployedSettingsAreThere(t *testing.T) {
 	if err != nil {
 		t.Error(err)
 	}
-}
-
-// Each surplus worker is drained once, however long that takes, and no longer counts toward the cluster's
-// size.
-func TestSlurmScales(t *testing.T) {
-	w := parallel(t, nil)
-	for name, script := range map[string]string{
-		"squeue":   "echo 1; echo 2; echo 3",
-		"scancel":  `echo "end ${@: -1}" >>said`,
-		"sbatch":   "echo begin >>said",
-		"millrace": `round=$(cat round 2>/dev/null || echo 0); echo $((round + 1)) >round; [ "$round" = 2 ] && echo 3 || echo 1`,
-		"sleep":    `[ "$(cat round)" = 3 ] && kill "$PPID"; exit 0`,
-	} {
-		w.write(name, "#!/usr/bin/env bash\n"+script+"\n")
-		if err := os.Chmod(w.path(name), 0o755); err != nil {
-			t.Fatal(err)
-		}
-	}
-	scale, err := filepath.Abs(filepath.Join(deploy, "slurm/scale"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	cmd := exec.Command("bash", scale, "--", "millrace", "worker")
-	cmd.Dir, cmd.Env = w.path("."), []string{"PATH=" + w.path(".") + ":" + os.Getenv("PATH")}
-	out, err := cmd.CombinedOutput()
-	if said := w.read("said"); err == nil || said != "end 2\nend 3\nbegin\nbegin\n" {
-		t.Errorf("it did %q: %s, %v", said, out, err)
-	}
-}
-
-// The Slurm script runs a job on two Slurm nodes, and leaves no files behind.
-func TestSlurmScript(t *testing.T) {
-	if !longtest.Full() || !hasSQL {
-		t.Skip("SKIPPED: takes a while, and SQL")
-	}
-	needTool(t, "sbatch", "Debian's slurm-wlm and munge")
-	w := parallel(t, nil)
-	cmd := exec.Command("../../scripts/slurm-try", millrace)
-	cmd.Env = append(os.Environ(), "TMPDIR="+w.temp)
-	w.done(w.finish(cmd), "k,v\na,11\nb,22\n")
 }

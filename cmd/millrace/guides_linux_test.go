@@ -17,6 +17,9 @@ import (
 
 const guides = "../../docs/guides/"
 
+// poolGuides need a cluster manager, and have tests of their own.
+var poolGuides = []string{"slurm.md"}
+
 // guideStep is a command of a guide, with the machine in its prompt and its output.
 type guideStep struct{ machine, command, output string }
 
@@ -117,7 +120,7 @@ func TestGuidesAsWritten(t *testing.T) {
 	}
 	for _, path := range paths {
 		name := filepath.Base(path)
-		if slices.Contains(slices.Concat(networkGuides...), name) {
+		if slices.Contains(slices.Concat(networkGuides...), name) || slices.Contains(poolGuides, name) {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {

@@ -27,6 +27,7 @@ const upName = "up"
 func (a *app) launchers() []*cobra.Command {
 	return []*cobra.Command{
 		a.upSSHCommand(),
+		a.upSlurmCommand(),
 		a.upScriptCommand(),
 	}
 }

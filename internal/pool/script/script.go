@@ -12,17 +12,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
-	"time"
 
 	"github.com/millrace/millrace/internal/pool"
-)
-
-const (
-	// maxOutputBytes bounds each output of one call.
-	maxOutputBytes = 4 << 20
-	// outputWait is how long a process that the script has left behind may keep the outputs open.
-	outputWait = 5 * time.Second
 )
 
 // Launcher calls a script. It is also the place of the pool's token.
@@ -88,32 +79,11 @@ func parseList(text, id string) (list []pool.Allocation, err error) {
 
 // call runs the script, and returns its output. An error has the last line of its standard error.
 func (l *Launcher) call(ctx context.Context, args ...string) (string, error) {
-	var stdout, stderr output
-	cmd := exec.CommandContext(ctx, l.script, args...)
-	cmd.Env = append(os.Environ(), "POOL_ID="+l.id, "POOL_FOLDER="+l.folder, "POOL_TOKEN_FILE="+string(l.TokenFile))
-	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = &stdout, &stderr, outputWait
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // Ctrl-C is for the pool, which drains the workers
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-	err := cmd.Run()
+	env := append(os.Environ(), "POOL_ID="+l.id, "POOL_FOLDER="+l.folder, "POOL_TOKEN_FILE="+string(l.TokenFile))
+	text, message, err := pool.Call(ctx, env, l.script, args...)
 	if err == nil || errors.Is(err, exec.ErrWaitDelay) && args[0] == "start" {
-		return string(stdout.text), nil
+		return text, nil
 	}
-	message := strings.TrimSpace(string(stderr.text))
 	lastLine := message[strings.LastIndexByte(message, '\n')+1:]
-	return "", fmt.Errorf("%s %s: %s", l.script, args[0], cmp.Or(lastLine, cmp.Or(stdout.err, ctx.Err(), err).Error()))
-}
-
-// output collects up to maxOutputBytes.
-type output struct {
-	text []byte
-	err  error
-}
-
-func (o *output) Write(p []byte) (int, error) {
-	if len(o.text)+len(p) > maxOutputBytes {
-		o.err = fmt.Errorf("it printed more than %d bytes", maxOutputBytes)
-		return 0, o.err
-	}
-	o.text = append(o.text, p...)
-	return len(p), nil
+	return "", fmt.Errorf("%s %s: %s", l.script, args[0], cmp.Or(lastLine, err.Error()))
 }

@@ -1,0 +1,241 @@
+package main_test
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// slurmSite is a real Slurm. The world's program runs on its login node.
+type slurmSite struct {
+	*cluster
+	enter []string // the arguments with which nsenter runs a command there
+}
+
+// newSlurm starts Slurm, which ends with the test.
+func newSlurm(t *testing.T) *slurmSite {
+	if !longtest.Full() {
+		t.Skip("SKIPPED: Slurm runs in make long")
+	}
+	for _, tool := range []string{"slurmctld", "slurmd", "munged", "ip"} {
+		needTool(t, tool, "Debian's slurm-wlm, munge and iproute2")
+	}
+	if err := exec.Command("unshare", "--net", "--pid", "--fork", "--mount-proc", "true").Run(); err != nil {
+		t.Skipf("SKIPPED: Slurm needs root, for its namespaces: %v", err)
+	}
+	script, err := filepath.Abs("../../scripts/hosts/slurm-try")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := &slurmSite{cluster: &cluster{world: parallel(t, nil), members: map[string]*process{}}}
+	// The kernel ends the daemons a moment after the script. Without TMPDIR they don't count as left behind.
+	host := s.spawn("env", "-u", "TMPDIR", script, s.path("../slurm"), "sh", "-c", "echo Slurm is up >&2; exec sleep 3600")
+	s.waitForLog(host, "Slurm is up")
+	s.enter = []string{fmt.Sprint("--target=", host.cmd.Process.Pid), "--net", "--uts", "--mount", "env", "-C", s.dir}
+	s.world.env = []string{
+		"SLURM_CONF=/run/slurm/slurm.conf", "WORK=" + s.dir, "PATH=" + filepath.Dir(millrace) + ":" + os.Getenv("PATH"),
+		"XDG_STATE_HOME=" + s.path("../state"), "XDG_CONFIG_HOME=" + s.path("../config"), "XDG_CACHE_HOME=" + s.path("../cache"),
+	}
+	s.program = "nsenter"
+	return s
+}
+
+// fullSlurm is like newSlurm, for the tests of make pools.
+func fullSlurm(t *testing.T) *slurmSite {
+	if os.Getenv("POOL_TESTS") != "full" {
+		t.Skip("SKIPPED: make pools runs it")
+	}
+	return newSlurm(t)
+}
+
+// try runs a shell command on the login node.
+func (s *slurmSite) try(command string) outcome {
+	return s.run(slices.Concat(s.enter, []string{"sh", "-c", command})...)
+}
+
+// sh is like try for a command that must succeed, and returns its output.
+func (s *slurmSite) sh(command string) string {
+	s.Helper()
+	got := s.try(command)
+	if got.status != 0 {
+		s.Fatalf("%s: %+v\n%s", command, got, s.logs())
+	}
+	return strings.TrimSpace(got.stdout)
+}
+
+// shows waits until a command prints the text.
+func (s *slurmSite) shows(command, text string) {
+	s.Helper()
+	s.eventually(command+" shows "+text, func() bool { return strings.Contains(s.sh(command), text) })
+}
+
+// up starts a command of `millrace up`. When the test ends, it stops the command and waits for an empty queue.
+func (s *slurmSite) up(command string) {
+	p := s.spawn("nsenter", slices.Concat(s.enter, []string{"sh", "-c", "exec " + command})...)
+	s.members["up"] = p
+	s.waitForLog(p, "workers: ")
+	s.Cleanup(func() {
+		p.cmd.Process.Signal(syscall.SIGTERM)
+		s.exits(p, 0)
+		s.queueBecomes("")
+	})
+}
+
+// upForSteps starts a pool for the jobs of submitSteps.
+const upForSteps = "millrace up slurm --data-root . --allow-env WORK "
+
+// queueBecomes waits until the user's jobs have these states, such as "R R PD".
+func (s *slurmSite) queueBecomes(states string) {
+	s.Helper()
+	s.eventually("the queue is "+states, func() bool { return s.sh("echo $(squeue --me -h --sort=i -o %t)") == states })
+}
+
+// submitted counts the jobs that Slurm has accepted.
+func (s *slurmSite) submitted() int {
+	return strings.Count(s.read("../slurm/slurmctld.log"), "_slurm_rpc_submit_batch_job: JobId=")
+}
+
+// submitSteps submits a job of n batches. Each adds a line to the file ran, and runs the shell command with its number as $N.
+func (s *slurmSite) submitSteps(n int, command string) (id string) {
+	s.write("ran", "")
+	for i := range n {
+		s.write(fmt.Sprintf("steps/%03d.txt", i), fmt.Sprintf("cd \"$WORK\"; N=%d; echo $N >>ran; %s\n", i, command))
+	}
+	return s.sh("millrace submit --command sh steps/*.txt")
+}
+
+// begun waits until n batches have begun.
+func (s *slurmSite) begun(n int) {
+	s.Helper()
+	for i := range n {
+		s.eventually("another batch begins", func() bool { return strings.Count(s.read("ran"), "\n") > i })
+	}
+}
+
+// ranOnce waits until a job of n batches has succeeded and its workers have left. No batch may have run twice.
+func (s *slurmSite) ranOnce(id string, n int) {
+	s.Helper()
+	s.begun(n)
+	s.sh("millrace watch " + id)
+	s.queueBecomes("")
+	if ran := strings.Fields(s.read("ran")); len(ran) != n {
+		s.Errorf("these batches ran: %v", ran)
+	}
+	if states := s.sh("squeue -h --states=all -o %T | sort -u"); states != "COMPLETED" {
+		s.Errorf("the workers ended as %s", states)
+	}
+}
+
+// The guide runs as written, also in the environment of another allocation.
+func TestSlurmGuideAsWritten(t *testing.T) {
+	needSQL(t)
+	s := newSlurm(t)
+	s.copyTracked("examples/weather")
+	s.want(s.try("millrace up slurm -- --partition=none"), 2, "", "invalid partition")
+	s.want(s.try("millrace up slurm -- --exclusive job.sh"), 2, "", "check the arguments after --")
+	for _, step := range readGuide(t, guides+"slurm.md") {
+		if command, background := strings.CutSuffix(step.command, " &"); background {
+			command = strings.Replace(command, " -- ", " --max 1 --idle-exit 1h -- ", 1) // one worker stays for the checks below
+			s.up("env SLURM_JOB_END_TIME=1 CUDA_VISIBLE_DEVICES=0 SBATCH_ARRAY_INX=1-2 " + command)
+		} else if err := step.check(func() outcome { return s.try(step.command) }); err != nil {
+			t.Fatalf("%v\n%s", err, s.logs())
+		}
+	}
+	fleet := &pb.ListWorkersResponse{}
+	s.decode(fleet, slices.Concat(s.enter, []string{"millrace", "workers"})...)
+	fitsAllocation := func(w *pb.Worker) bool { return w.GetSlots() == 2 && w.GetGpus() == 0 && w.GetUntil() != nil }
+	if !slices.ContainsFunc(fleet.GetWorkers(), fitsAllocation) {
+		t.Errorf("no worker has the allocation's resources: %v", fleet)
+	}
+
+	const token = "../state/millrace/pools/*/token"
+	s.write("../shown", s.members["up"].log.String()+s.sh("ps -eww -o args"))
+	if found := s.sh("grep -rlFf " + token + " .. /run/state | xargs stat -c '%a %n'"); found != s.sh("echo 600 "+token) {
+		t.Errorf("the token is in:\n%s", found)
+	}
+}
+
+func TestPoolSlurmGrowsAndShrinks(t *testing.T) {
+	s := fullSlurm(t)
+	s.up(upForSteps + "--max 6 --idle-exit 5s")
+	s.queueBecomes("")
+	began := time.Now()
+	id := s.submitSteps(4, "until [ -e go$N ]; do sleep 0.5; done")
+	s.begun(4)
+	t.Logf("four workers were busy after %.1f s", time.Since(began).Seconds())
+	s.queueBecomes("R R R R")
+	s.sh("touch go0 go1 go2") // the newest worker stays busy
+	s.queueBecomes("R")
+	s.sh("touch go3")
+	s.ranOnce(id, 4)
+}
+
+// Two batches fit into an allocation of a minute, and a third would be stopped.
+func TestPoolSlurmTimeLimit(t *testing.T) {
+	s := fullSlurm(t)
+	s.up(upForSteps + "--max 1 -- --time=1")
+	s.ranOnce(s.submitSteps(4, "sleep 21"), 4)
+	if n := s.submitted(); n < 2 {
+		t.Errorf("%d allocations", n)
+	}
+}
+
+func TestPoolSlurmFullCluster(t *testing.T) {
+	s := fullSlurm(t)
+	const stranger = "env -u TMPDIR -C / setpriv --reuid=65534 --regid=65534 --clear-groups sbatch -o /dev/null -N4 --exclusive --wrap 'sleep 3600'"
+	s.sh(stranger)
+	s.shows("squeue", " R ")
+	s.up(upForSteps)
+	id := s.submitSteps(4, "true")
+	s.shows("millrace workers 2>&1", "Resources")
+	s.shows("millrace explain "+id, "Resources")
+	s.sh(stranger + " -J $(squeue --me -h -o %j)x") // another user's job, with a name of the pool
+
+	s.sh("millrace cancel " + id)
+	cancelled := time.Now()
+	s.queueBecomes("")
+	t.Logf("the queue was empty %.1f s after cancel", time.Since(cancelled).Seconds())
+
+	s.submitSteps(1, "true") // stopping the pool cancels this worker
+	s.queueBecomes("PD")
+	s.done(s.try("squeue -h --user=65534 --sort=i -o %t"), "R\nPD\n")
+}
+
+func TestPoolSlurmBrokenWorker(t *testing.T) {
+	s := fullSlurm(t)
+	s.up(upForSteps + "--temp-dir /dev/null/broken")
+	observed := time.After(5 * time.Minute)
+	id := s.submitSteps(8, "true")
+	s.shows("millrace explain "+id, "/dev/null/broken")
+	<-observed
+	n := s.submitted()
+	t.Logf("%d allocations in 5 minutes", n)
+	if n < 2 || n > 5 {
+		t.Error("want 2 to 5")
+	}
+}
+
+func TestPoolSlurmGPUs(t *testing.T) {
+	s := fullSlurm(t)
+	s.up(upForSteps + "--max 1 -- --gpus=2")
+	s.done(s.try("millrace submit --wait --gpus 2 --command 'printenv {}' ::: CUDA_VISIBLE_DEVICES"), "0,1\n")
+}
+
+// The job takes three minutes on four workers.
+func TestPoolSlurmUnusedTime(t *testing.T) {
+	const batches, seconds = 72, 10
+	s := fullSlurm(t)
+	s.up(upForSteps + "--max 4")
+	s.ranOnce(s.submitSteps(batches, fmt.Sprint("sleep ", seconds)), batches)
+	t.Logf("the batches took %d s, and the allocations %s s", batches*seconds,
+		s.sh("SLURM_TIME_FORMAT=%s squeue -h --states=all -o '%S %e' | awk '{sum += $2 - $1} END {print sum}'"))
+}

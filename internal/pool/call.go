@@ -1,0 +1,46 @@
+package pool
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"os/exec"
+	"strings"
+	"syscall"
+	"time"
+)
+
+const (
+	// maxOutputBytes bounds each output of one call.
+	maxOutputBytes = 4 << 20
+	// outputWait is how long a process that the program has left behind may keep the outputs open.
+	outputWait = 5 * time.Second
+)
+
+// Call runs a program for a launcher. It returns the standard output, and the standard error as a message.
+func Call(ctx context.Context, env []string, program string, args ...string) (text, message string, err error) {
+	var stdout, stderr output
+	cmd := exec.CommandContext(ctx, program, args...)
+	cmd.Env, cmd.Stdout, cmd.Stderr, cmd.WaitDelay = env, &stdout, &stderr, outputWait
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // Ctrl-C is for the pool, which drains the workers
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	if err = cmd.Run(); err != nil {
+		err = cmp.Or(stdout.err, ctx.Err(), err)
+	}
+	return string(stdout.text), strings.TrimSpace(string(stderr.text)), err
+}
+
+// output collects up to maxOutputBytes.
+type output struct {
+	text []byte
+	err  error
+}
+
+func (o *output) Write(p []byte) (int, error) {
+	if len(o.text)+len(p) > maxOutputBytes {
+		o.err = fmt.Errorf("it printed more than %d bytes", maxOutputBytes)
+		return 0, o.err
+	}
+	o.text = append(o.text, p...)
+	return len(p), nil
+}

@@ -1,0 +1,79 @@
+package slurm
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+const (
+	oneWorker = "each worker is one job on one node, and --max sets their number"
+	ownLogs   = "the pool keeps the workers' logs in its folder"
+	noJob     = "sbatch must submit a job and return"
+)
+
+// refusedOptions are the options of sbatch that would break a pool.
+var refusedOptions = []struct{ long, short, why string }{
+	{"--array", "-a", oneWorker},
+	{"--nodes", "-N", oneWorker},
+	{"--job-name", "-J", "the pool finds its jobs by their names, which begin with its --name"},
+	{"--output", "-o", ownLogs},
+	{"--error", "-e", ownLogs},
+	{"--wrap", "", "the job runs a worker, which inherits this shell's environment"},
+	{"--requeue", "", "the pool replaces workers by itself"},
+	{"--clusters", "-M", "the pool uses the cluster of this login node"},
+	{"--uid", "", "the pool sees only your own jobs"},
+	{"--wait", "-W", noJob},
+	{"--test-only", "", noJob},
+	{"--help", "-h", noJob},
+	{"--usage", "", noJob},
+	{"--version", "-V", noJob},
+}
+
+// optionForm matches a long option with its value, or a short one. A short one may follow switches, as in -vN2.
+var optionForm = regexp.MustCompile(`(?s)^(?:(--[^=]+)=?|-[HOQsv]*(\w))(.*)`)
+
+// checkOptions returns an error for the first refused option. Like sbatch, it accepts abbreviations.
+func checkOptions(options []string) error {
+	for i, arg := range options {
+		if arg == ":" {
+			return fmt.Errorf("a heterogeneous job (:) can't be used: %s", oneWorker)
+		}
+		parts := optionForm.FindStringSubmatch(arg)
+		if parts == nil {
+			continue
+		}
+		long, short, value := parts[1], "-"+parts[2], parts[3]
+		if value == "" && i+1 < len(options) {
+			value = options[i+1]
+		}
+		for _, o := range refusedOptions {
+			matches := short == o.short || long != "" && strings.HasPrefix(o.long, long)
+			isOneNode := o.long == "--nodes" && value == "1"
+			if matches && !isOneNode {
+				return fmt.Errorf("leave out sbatch's %.80s: %s", arg, o.why)
+			}
+		}
+	}
+	return nil
+}
+
+var (
+	// droppedVariables describe an enclosing allocation, filter the queue, stand for refused options, or are
+	// this process's own settings. The workers get their settings as flags.
+	droppedVariables = regexp.MustCompile(`^(SLURMD?_|SQUEUE_|SCANCEL_|MILLRACE_|(SBATCH_(ARRAY_INX|WAIT|CLUSTERS)|(CUDA|ROCR)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL)=)`)
+	// keptVariables are the exceptions.
+	keptVariables = regexp.MustCompile(`^(SLURM_(CONF|CONF_SERVER|JWT)|MILLRACE_LOG)=`)
+)
+
+// environment returns the variables for Slurm's commands. sbatch passes them on to the worker.
+func environment(all []string) []string {
+	inAllocation := slices.ContainsFunc(all, func(v string) bool { return strings.HasPrefix(v, "SLURM_JOB_ID=") })
+	return slices.DeleteFunc(all, func(v string) bool {
+		if strings.HasPrefix(v, "TMPDIR=") {
+			return inAllocation // that folder is often on one node, and for one job
+		}
+		return droppedVariables.MatchString(v) && !keptVariables.MatchString(v)
+	})
+}

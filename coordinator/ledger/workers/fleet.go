@@ -170,8 +170,9 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 		f.attached++
 	}
 	if w.Incarnation != h.Incarnation {
-		w.opinion = w.rumour.of(h.Incarnation)
+		w.opinion, w.doubt = w.rumour.of(h.Incarnation), doubt{}
 	}
+	w.doubt.since = 0
 	if w.Incarnation != h.Incarnation && !restarted { // a crash ends neither a quarantine nor an operator's drain
 		w.health, w.DrainBy = health{}, 0
 	}
@@ -259,7 +260,9 @@ func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipOpinio
 		w = f.add(id)
 	}
 	if w.Session != 0 && incarnation == w.Incarnation {
-		w.opinion = o
+		if !w.doubt.overruled || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
+			w.opinion = o
+		}
 		f.reindex(w)
 		return w
 	}

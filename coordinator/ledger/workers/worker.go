@@ -38,6 +38,7 @@ type Worker struct {
 	Speed float64
 
 	opinion    pb.GossipOpinion
+	doubt      doubt
 	rumour     rumour // about a process other than the one that attached last
 	portClosed bool   // its address has refused a connection since its session broke
 	silent     bool   // a lease expired, and no message has come since
@@ -135,8 +136,29 @@ func (w *Worker) RecheckAt() plan.Time {
 // Hear records a message from a worker.
 func (f *Fleet) Hear(w *Worker, at plan.Time) {
 	w.Heard = at
+	f.weighDoubt(w)
 	if w.silent {
 		w.silent = false
+		f.reindex(w)
+	}
+}
+
+// doubt is a disagreement between gossip and the active session of one process.
+type doubt struct {
+	since     plan.Time // 0 while they agree
+	overruled bool      // gossip is ignored, unless it reports that the process left
+}
+
+// weighDoubt overrules gossip if a worker is still heard after one lease time of doubt. Gossip's probes
+// don't reach a worker behind NAT or a firewall, which would otherwise get no leases.
+func (f *Fleet) weighDoubt(w *Worker) {
+	switch {
+	case w.opinion != pb.GossipOpinion_GOSSIP_OPINION_SUSPECT && w.opinion != pb.GossipOpinion_GOSSIP_OPINION_DEAD:
+		w.doubt.since = 0
+	case w.doubt.since == 0:
+		w.doubt.since = w.Heard
+	case w.Heard >= w.doubt.since.Add(f.cfg.Lease):
+		w.opinion, w.doubt.overruled = pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED, true
 		f.reindex(w)
 	}
 }

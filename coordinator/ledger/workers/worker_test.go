@@ -1,0 +1,36 @@
+package workers
+
+import (
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// A worker behind NAT joins gossip, but never answers a probe.
+func TestAnActiveSessionOverrulesGossip(t *testing.T) {
+	const alive, dead = pb.GossipOpinion_GOSSIP_OPINION_ALIVE, pb.GossipOpinion_GOSSIP_OPINION_DEAD
+	f := New(Config{Lease: 10 * time.Second, Heartbeat: time.Second, MaxWorkers: 1, MaxSlots: 1})
+	w, _, _ := f.Attach(Hello{Worker: "w", Session: 1, Incarnation: 1}, false, 0)
+	step := func(second plan.Time, o pb.GossipOpinion, ready bool) {
+		t.Helper()
+		f.Gossiped("w", w.Incarnation, o)
+		f.Hear(w, second*plan.Time(time.Second))
+		if w.ready != ready {
+			t.Errorf("at %d s the worker is %v", second, w.State())
+		}
+	}
+	step(1, dead, false)
+	step(5, alive, true) // a short doubt is forgotten
+	step(12, dead, false)
+	step(21, dead, false)
+	step(22, dead, true)
+	step(23, alive, true)
+	step(24, dead, true)
+	if w.Dead(plan.Time(time.Minute)) {
+		t.Error("gossip's verdict still counts")
+	}
+	f.Attach(Hello{Worker: "w", Session: 2, Incarnation: 2}, false, plan.Time(time.Minute))
+	step(61, dead, false)
+}

@@ -63,20 +63,23 @@ func TestSettingsInForce(t *testing.T) {
 	w.want(w.run("", "list", "--config", "bad.yaml"), 2, "", "bad.yaml:1:1: wroker is not a setting", "bad.yaml:2:1: slots can't be used")
 	w.want(w.run("", "list", "--config", "none.yaml"), 2, "", "none.yaml")
 	cmd := w.command("config", "worker")
-	cmd.Env = append(cmd.Env, "MILLRACE_SLOT=3")
-	if got := w.finish(cmd); !strings.Contains(got.stderr, `MILLRACE_SLOT is not a setting: did you mean "MILLRACE_SLOTS"?`) || !strings.Contains(got.stdout, file) {
+	cmd.Env = append(cmd.Env, "MILLRACE_SLOT=3", "MILLRACE_PORT=tcp://10.0.0.1:7400")
+	got := w.finish(cmd)
+	if strings.Contains(got.stderr, "MILLRACE_PORT") {
+		t.Errorf("a variable of Kubernetes causes a warning: %+v", got)
+	}
+	if !strings.Contains(got.stderr, `MILLRACE_SLOT is not a setting: did you mean "MILLRACE_SLOTS"?`) || !strings.Contains(got.stdout, file) {
 		t.Errorf("%+v", got)
 	}
 }
 
-func TestServiceLinksCauseNoWarning(t *testing.T) {
-	for variable := range strings.FieldsSeq(`PORT=tcp://10.0.0.1:7400 SERVICE_HOST=10.0.0.1 SERVICE_PORT=7400 SERVICE_PORT_GRPC=7400
-		PORT_7400_TCP_ADDR=10.0.0.1 COORDINATOR_PORT_7401_UDP=udp://10.0.0.1:7401 GOSSIP_PORT=7401`) {
-		name, value, _ := strings.Cut(variable, "=")
-		t.Setenv("MILLRACE_"+name, value)
-	}
-	got := strings.Join(new(app).unknownVariables(), "\n")
-	if !strings.Contains(got, "MILLRACE_GOSSIP_PORT is not") || strings.Count(got, "_PORT")+strings.Count(got, "_HOST") != 1 {
-		t.Errorf("want a warning only for the mistaken variable:\n%s", got)
+func TestVariablesOfKubernetesServices(t *testing.T) {
+	for variable, want := range map[string]bool{
+		"PORT=tcp://10.0.0.1:7400": true, "SERVICE_HOST=10.0.0.1": true, "SERVICE_PORT=7400": true, "SERVICE_PORT_GRPC=7400": true,
+		"PORT_7400_TCP_ADDR=10.0.0.1": true, "COORDINATOR_PORT_7401_UDP=udp://10.0.0.1:7401": true, "PORT=7400": false,
+	} {
+		if serviceLink.MatchString("MILLRACE_"+variable) != want {
+			t.Errorf("%s: want %t", variable, want)
+		}
 	}
 }

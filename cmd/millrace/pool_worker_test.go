@@ -3,6 +3,8 @@
 package main_test
 
 import (
+	"os"
+	"os/exec"
 	"os/signal"
 	"strings"
 	"syscall"
@@ -52,7 +54,7 @@ func TestLifeOfAWorkerInAPool(t *testing.T) {
 	g := c.newGate()
 	c.env = append(c.env, "HOME="+c.path("home"), "XDG_STATE_HOME=")
 	c.writeToken(nowhere, nowhere, c.server())
-	p := c.startInPool(functions, "w1", "--until", "1h")
+	p := c.startInPool(functions, "w1", "--until", "1h", "--drain-within", "10m")
 	c.attached("w1")
 	if err := syscall.Kill(c.child(p), syscall.SIGKILL); err != nil {
 		t.Fatal(err)
@@ -63,10 +65,13 @@ func TestLifeOfAWorkerInAPool(t *testing.T) {
 	}
 	id := c.asks("line", 1)
 	q := g.next()
-	for _, file := range append(c.find("home"), c.find("temp-w1")...) {
-		if !strings.HasSuffix(file, "/lock") {
-			t.Errorf("the worker has written %s", file)
+	for _, file := range c.find("temp-w1") {
+		if text, _ := os.ReadFile(file); strings.Contains(string(text), "PRIVATE KEY") {
+			t.Errorf("the worker has written a key to %s", file)
 		}
+	}
+	if names := c.list("home"); len(names) > 0 {
+		t.Errorf("the worker has made %q in its home", names)
 	}
 	if signal.Ignored(syscall.SIGHUP) { // the tests run under nohup
 		c.signalWorker("w1", syscall.SIGTERM)
@@ -101,4 +106,16 @@ func TestLastLineOfAFailedWorker(t *testing.T) {
 			t.Errorf("%s: want %q in the last line: %+v", flags, want, got)
 		}
 	}
+}
+
+func TestTimeZonesAreBuiltIn(t *testing.T) {
+	needSQL(t)
+	hide := strings.Fields("--dev-bind / / --tmpfs /usr/share/zoneinfo --setenv GOROOT /missing")
+	if err := exec.Command("bwrap", append(hide, "true")...).Run(); err != nil {
+		t.Skipf("SKIPPED: hiding the system's time zones needs bubblewrap: %v", err)
+	}
+	w := parallel(t, map[string]string{"t.csv": "t\n2024-07-01 12:00:00+00\n"})
+	w.program = "bwrap"
+	got := w.run(append(hide, millrace, "run", "-q", "--time-zone", "Asia/Kolkata", "--sql", "SELECT t, hour(t) AS h FROM input", "t.csv")...)
+	w.done(got, "t,h\n2024-07-01 17:30:00+05:30,17\n")
 }

@@ -6,7 +6,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release test long race sim combos tpc buckets large upgrade fuzz lint proto generate nocgo macos bench check
+.PHONY: help build release image test long race sim combos tpc buckets large upgrade fuzz lint proto generate nocgo macos bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -16,6 +16,9 @@ build: ## Build the program into bin/.
 
 release: ## Build archives for Linux with glibc 2.28 into dist/ (ARCH=amd64 for one).
 	scripts/release $(ARCH)
+
+image: ## Build a container image without a daemon (IMAGE=name to push, BASE=image, PROGRAM=file).
+	scripts/image
 
 test: ## Run the quick tests.
 	go test ./...

@@ -5,18 +5,12 @@ package main_test
 import (
 	"bytes"
 	"encoding/json"
-	"errors"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
-	"time"
-
-	"github.com/goccy/go-yaml"
 )
 
 const deploy = "../../deploy"
@@ -57,22 +51,12 @@ func TestSystemdUnits(t *testing.T) {
 	}
 }
 
-// In every deployment, a worker's stop timeout is longer than its drain.
+// Under systemd, a worker's stop timeout is longer than its drain.
 func TestStoppingOutlastsTheDrain(t *testing.T) {
 	t.Parallel()
 	worker := deployed(t, "systemd/millrace-worker@.service")
 	if !strings.Contains(worker, "KillSignal=SIGTERM") || !strings.Contains(worker, "TimeoutStopSec=45") {
 		t.Error("the worker's unit does not leave 45 s to a drain of 30 s")
-	}
-	for _, object := range manifests(t) {
-		if object["kind"] != "Deployment" {
-			continue
-		}
-		pod := at(object, "spec", "template", "spec").(map[string]any)
-		drain, err := time.ParseDuration(environment(pod)["MILLRACE_DRAIN_WITHIN"])
-		if grace := time.Duration(pod["terminationGracePeriodSeconds"].(uint64)) * time.Second; err != nil || grace <= drain {
-			t.Errorf("a pod is killed after %v, and drains for %v: %v", grace, drain, err)
-		}
 	}
 }
 
@@ -99,125 +83,17 @@ func deployed(t *testing.T, name string) string {
 	return string(text)
 }
 
-// manifests returns all Kubernetes objects in deploy/.
-func manifests(t *testing.T) []map[string]any {
-	t.Helper()
-	var all []map[string]any
-	files, _ := filepath.Glob(deploy + "/kubernetes/*.yaml")
-	for _, file := range files {
-		text, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		for decoder := yaml.NewDecoder(bytes.NewReader(text)); ; {
-			var object map[string]any
-			if err := decoder.Decode(&object); errors.Is(err, io.EOF) {
-				break
-			} else if err != nil {
-				t.Fatalf("%s: %v", file, err)
-			}
-			all = append(all, object)
-		}
-	}
-	if len(all) < 8 {
-		t.Fatalf("only %d objects in %v", len(all), files)
-	}
-	return all
-}
-
-// at returns the value at a path in a nested object.
-func at(object any, path ...string) any {
-	for _, name := range path {
-		fields, _ := object.(map[string]any)
-		object = fields[name]
-	}
-	return object
-}
-
-// environment returns the environment variables of a pod's only container.
-func environment(pod map[string]any) map[string]string {
-	all := map[string]string{}
-	for _, container := range pod["containers"].([]any) {
-		for _, variable := range at(container, "env").([]any) {
-			fields := variable.(map[string]any)
-			value, _ := fields["value"].(string)
-			all[fields["name"].(string)] = value
-		}
-	}
-	return all
-}
-
-// The manifests match the Kubernetes schemas, and have no unknown fields.
+// The manifests of a cluster and of a second pool match the Kubernetes schemas, and have no unknown fields.
 func TestManifestsFollowTheirSchemas(t *testing.T) {
-	t.Parallel()
 	validate := needTool(t, "kubernetes-validate", "PyPI: pip install kubernetes-validate")
-	files, _ := filepath.Glob(deploy + "/kubernetes/*.yaml")
-	for _, file := range files {
-		if filepath.Base(file) == "kustomization.yaml" {
-			continue // only kubectl reads it
-		}
-		if out, err := exec.Command(validate, "--strict", file).CombinedOutput(); err != nil {
-			t.Errorf("%s: %v\n%s", file, err, out)
-		}
-	}
-}
-
-// Every secret, volume, port and service that a pod refers to exists.
-func TestManifestsFitTogether(t *testing.T) {
-	t.Parallel()
-	var pods []map[string]any
-	has := map[string]bool{} // kind/name
-	for _, object := range manifests(t) {
-		name, _ := at(object, "metadata", "name").(string)
-		has[object["kind"].(string)+"/"+name] = true
-		if at(object, "spec", "template") != nil {
-			pods = append(pods, at(object, "spec", "template").(map[string]any))
-		}
-	}
-	if len(pods) != 2 {
-		t.Fatalf("%d kinds of pods", len(pods))
-	}
-	for _, pod := range pods {
-		spec := pod["spec"].(map[string]any)
-		for _, volume := range spec["volumes"].([]any) {
-			if name, ok := at(volume, "secret", "secretName").(string); ok && !has["Secret/"+name] {
-				t.Errorf("no example of the secret %s", name)
-			}
-			if name, ok := at(volume, "persistentVolumeClaim", "claimName").(string); ok && !has["PersistentVolumeClaim/"+name] {
-				t.Errorf("no example of the claim %s", name)
-			}
-		}
-		if join := environment(spec)["MILLRACE_JOIN"]; join != "" {
-			if service, _, _ := strings.Cut(join, "."); !has["Service/"+service] {
-				t.Errorf("workers join %s, which there is none of", join)
-			}
-		}
-	}
-	for _, object := range manifests(t) {
-		if object["kind"] == "Service" {
-			servesAPod(t, object, pods)
-		}
-	}
-}
-
-// servesAPod checks that a service has a pod behind each of its ports.
-func servesAPod(t *testing.T, service map[string]any, pods []map[string]any) {
-	t.Helper()
-	selector := at(service, "spec", "selector").(map[string]any)
-	for _, port := range at(service, "spec", "ports").([]any) {
-		found := slices.ContainsFunc(pods, func(pod map[string]any) bool {
-			labels := at(pod, "metadata", "labels").(map[string]any)
-			for key, value := range selector {
-				if labels[key] != value {
-					return false
-				}
-			}
-			ports := at(at(pod, "spec", "containers").([]any)[0], "ports").([]any)
-			return slices.ContainsFunc(ports, func(p any) bool { return at(p, "name") == at(port, "targetPort") })
-		})
-		if !found {
-			t.Errorf("service %v: no pod serves port %v", at(service, "metadata", "name"), at(port, "targetPort"))
-		}
+	w := parallel(t, nil)
+	cluster := w.run("up", "kubernetes", "--image=i", "--env-from=a,b", "--store=s3://lake/store", "--data-claim=c", "--service-account=s")
+	pool := w.run("up", "kubernetes", "--image=i", "--server=millrace", "--name=gpu", "--resources=nvidia.com/gpu=1")
+	w.done(cluster, cluster.stdout)
+	w.done(pool, pool.stdout)
+	w.write("all.yaml", cluster.stdout+"---\n"+pool.stdout)
+	if out, err := exec.Command(validate, "--strict", w.path("all.yaml")).CombinedOutput(); err != nil {
+		t.Errorf("%v\n%s", err, out)
 	}
 }
 

@@ -1,15 +1,14 @@
-# These monitors let the Prometheus operator find the pods of deploy/kubernetes. The pods serve
+# These monitors let the Prometheus operator find the pods of `millrace up kubernetes`. The pods serve
 # their metrics to any certificate of the cluster's CA, whatever its role:
 #
-#   millrace certs pki --name prometheus --role monitor
-#   kubectl -n millrace create secret generic millrace-prometheus-tls \
-#     --from-file=tls.crt=pki/prometheus.crt --from-file=tls.key=pki/prometheus.key \
-#     --from-file=ca.crt=pki/ca.crt
-#
-# serverName is a name that the pods' certificates have.
+#   keys=/var/lib/millrace/.local/state/millrace/up/kubernetes/keys
+#   pod() { kubectl exec millrace-0 -- "$@"; }
+#   pod millrace certs $keys --name prometheus --role monitor
+#   kubectl create secret generic millrace-prometheus-tls --from-file=ca.crt=<(pod cat $keys/ca.crt) \
+#     --from-file=tls.crt=<(pod cat $keys/prometheus.crt) --from-file=tls.key=<(pod cat $keys/prometheus.key)
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
-metadata: {name: millrace-coordinator, namespace: millrace}
+metadata: {name: millrace-coordinator}
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: millrace, app.kubernetes.io/component: coordinator}
@@ -24,7 +23,7 @@ spec:
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
-metadata: {name: millrace-worker, namespace: millrace}
+metadata: {name: millrace-worker}
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: millrace, app.kubernetes.io/component: worker}
@@ -32,7 +31,6 @@ spec:
     - port: metrics
       scheme: https
       tlsConfig:
-        serverName: worker
-        ca: {secret: {name: millrace-prometheus-tls, key: ca.crt}}
+        insecureSkipVerify: true # a certificate from a token has no host name to check
         cert: {secret: {name: millrace-prometheus-tls, key: tls.crt}}
         keySecret: {name: millrace-prometheus-tls, key: tls.key}

@@ -28,6 +28,7 @@ func (a *app) launchers() []*cobra.Command {
 	return []*cobra.Command{
 		a.upSSHCommand(),
 		a.upSlurmCommand(),
+		a.upKubernetesCommand(),
 		a.upScriptCommand(),
 	}
 }

@@ -1,0 +1,65 @@
+package kubernetes
+
+import (
+	_ "embed"
+	"encoding/json"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"text/template"
+	"time"
+)
+
+// The paths in manifests.yaml.
+const (
+	// DataFolder is where workers mount Manifests.DataClaim.
+	DataFolder = "/data"
+	// TokenFile holds a worker's token. In the pod of a pool without a coordinator, it holds the
+	// operator's token from the Secret NAME-login.
+	TokenFile = "/run/millrace/token"
+)
+
+// Manifests describes the objects of one pool. They hold no key, so they are the same each time. They name
+// no namespace, which leaves the choice to kubectl.
+type Manifests struct {
+	// Name is the name of the StatefulSet and its Service, and the start of the other objects' names.
+	Name  string
+	Image string
+	// Args follow `millrace` in the pool's pod.
+	Args []string
+	// Coordinator means that the pool's pod also runs the coordinator.
+	Coordinator bool
+	// BucketStore means that the coordinator needs the variables of EnvFrom too.
+	BucketStore bool
+
+	// Resources are each worker's requests and limits, such as "cpu": "2".
+	Resources map[string]string
+	// EnvFrom names Secrets whose entries become the workers' environment variables.
+	EnvFrom []string
+	// ServiceAccount and DataClaim name objects of the user's, for the workers. They may be empty.
+	ServiceAccount, DataClaim string
+	// Drain is the workers' --drain-within.
+	Drain time.Duration
+}
+
+// GraceSeconds is the time that a deleted worker gets before it is killed. It outlasts the drain.
+func (m Manifests) GraceSeconds() int { return int(m.Drain.Seconds()) + 15 }
+
+// Devices returns the resources such as nvidia.com/gpu. Their nodes usually have a taint of the same name.
+func (m Manifests) Devices() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(m.Resources)), func(name string) bool { return !strings.Contains(name, "/") })
+}
+
+//go:embed manifests.yaml
+var manifestsText string
+
+// Write writes the manifests as YAML.
+func (m Manifests) Write(w io.Writer) error {
+	quote := func(value any) (string, error) {
+		text, err := json.Marshal(value)
+		return string(text), err
+	}
+	m.Args = literal(m.Args)
+	return template.Must(template.New("").Funcs(template.FuncMap{"quote": quote}).Parse(manifestsText)).Execute(w, m)
+}

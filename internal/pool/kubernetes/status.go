@@ -1,0 +1,112 @@
+package kubernetes
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/internal/pool"
+)
+
+const (
+	workerContainer = "worker"
+	// noPod is the reason of a Job for which Kubernetes has not created a pod.
+	noPod = "no pod yet"
+)
+
+// These types have the fields of the API's objects that the launcher reads.
+type (
+	metadata struct {
+		Name, UID, ResourceVersion string
+		CreationTimestamp          time.Time
+		Labels, Annotations        map[string]string
+	}
+	cause     struct{ Reason, Message string }
+	condition struct {
+		Type, Status string
+		cause
+	}
+	job struct {
+		Metadata metadata
+		Status   struct{ Conditions []condition }
+	}
+	pod struct {
+		Metadata metadata
+		Status   struct {
+			Phase string
+			cause
+			Conditions                               []condition
+			InitContainerStatuses, ContainerStatuses []container
+		}
+	}
+	container struct {
+		State struct {
+			Waiting    cause
+			Terminated struct {
+				cause
+				ExitCode int
+			}
+		}
+	}
+)
+
+func (c cause) text() string { return strings.Trim(c.Reason+": "+c.Message, ": ") }
+
+// allocation describes a Job. Its pod is nil if it has none.
+func (j job) allocation(p *pod) pool.Allocation {
+	a := pool.Allocation{ID: j.Metadata.Name, Worker: j.Metadata.Name}
+	switch {
+	case p == nil && slices.ContainsFunc(j.Status.Conditions, condition.endsJob):
+		a.State, a.Reason = pool.Ended, "its pod was deleted"
+	case p == nil:
+		a.State, a.Reason = pool.Pending, noPod
+	case p.Status.Phase == "Pending":
+		a.State, a.Reason = pool.Pending, p.whyPending()
+	case p.Status.Phase == "Succeeded", p.Status.Phase == "Failed":
+		a.State, a.Reason = pool.Ended, p.whyEnded()
+	default:
+		a.State = pool.Running
+	}
+	return a
+}
+
+func (c condition) endsJob() bool {
+	return c.Status == "True" && slices.Contains([]string{"Complete", "Failed"}, c.Type)
+}
+
+func (p *pod) containers() []container {
+	return slices.Concat(p.Status.InitContainerStatuses, p.Status.ContainerStatuses)
+}
+
+func (p *pod) whyPending() string {
+	for _, c := range p.Status.Conditions {
+		if c.Type == "PodScheduled" && c.Status == "False" {
+			first, _, _ := strings.Cut(c.text(), ". ") // the scheduler goes on with the remedies that it has tried
+			return first
+		}
+	}
+	for _, c := range p.containers() {
+		if reason := c.State.Waiting.text(); reason != "" {
+			return reason
+		}
+	}
+	return ""
+}
+
+func (p *pod) whyEnded() string {
+	if p.Status.Reason != "" { // such as Evicted
+		return p.Status.text()
+	}
+	for _, c := range p.containers() {
+		switch end := c.State.Terminated; {
+		case end.Reason == "OOMKilled":
+			return "OOMKilled: give workers more memory with --resources"
+		case end.ExitCode != 0:
+			log := strings.TrimSpace(end.Message)
+			return cmp.Or(log[strings.LastIndexByte(log, '\n')+1:], fmt.Sprintf("exit status %d", end.ExitCode))
+		}
+	}
+	return ""
+}

@@ -246,10 +246,10 @@ func (w *world) release(name string) {
 }
 
 // output returns a command's standard output. It fails the test if the command failed.
-func (c *cluster) output(got outcome) string {
-	c.Helper()
+func (w *world) output(got outcome) string {
+	w.Helper()
 	if got.status != 0 {
-		c.Fatalf("%+v", got)
+		w.Fatalf("%+v", got)
 	}
 	return strings.TrimSpace(got.stdout)
 }

@@ -105,12 +105,12 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 		if err != nil {
 			return usage("only an operator can add a pool: %w", err)
 		}
-		fleet, err := pb.NewFleetServiceClient(conn.Conn()).ListWorkers(ctx, &pb.ListWorkersRequest{})
+		fleet, err := conn.Fleet(ctx)
 		if err != nil {
 			return conn.callError(ctx, err)
 		}
 		if slices.ContainsFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.GetName() == o.name }) {
-			return usage("the cluster already has a pool named %s: choose another --name, or wait a minute if that pool was killed", o.name)
+			return usage("the cluster already has a pool named %s: choose another --name, or wait two minutes if that pool was killed", o.name)
 		}
 		c := upCluster{conn: conn, greeting: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server)}
 		c.renew = func() error { return a.withConnection(ctx, new(given), func(*connection) error { return nil }) }

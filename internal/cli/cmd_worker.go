@@ -104,7 +104,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Text(&c.Programs.Cache, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")
 	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro for reading only")
 	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
-	f.Text(&c.Owner, "owner", "user", "", "let this user's jobs run any program; without --allow-command, other users run none")
+	f.Text(&c.Owner, "owner", "user", "", "let this user's jobs run any program; without --allow-command, other users run none, and --sandbox defaults to auto")
 	f.List(&c.AllowConnect, "allow-connect", "address", "", "let jobs connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; * for all")
 	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
 	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")

@@ -11,9 +11,9 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
-	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/pool"
 	"github.com/millrace/millrace/worker/server"
@@ -24,8 +24,6 @@ const (
 	defaultPoolMax = 10
 	// maxPoolWorkers is the highest --max.
 	maxPoolWorkers = 10_000
-	// poolLabel is the label that holds the name of a worker's pool.
-	poolLabel = "pool"
 )
 
 // poolName is the form of --name. It leaves room for the rest of a worker's name in a DNS label.
@@ -80,7 +78,7 @@ func addUpFlags(cmd *cobra.Command) *upOptions {
 	f.AddFlagSet(groupOf(coordinator, upCoordinatorFlags))
 	for name, text := range map[string]string{ // their defaults differ here
 		"owner":   "let this user's jobs run any program (default: you, on your own cluster without --allow-command)",
-		"sandbox": "restrict programs to the allowed files: auto, on, off (default: on with --allow-command, else auto)",
+		"sandbox": "restrict programs to the allowed files: auto, on, off (default: auto if only the owner runs programs, else on)",
 		"listen":  "the address for clients and workers (default: " + sharedListen + ", or a free port)",
 		"store":   "where to keep jobs and results (default: a folder in $XDG_STATE_HOME/millrace/up)",
 		"server":  "start no coordinator, and add the pool to this cluster",
@@ -104,7 +102,7 @@ func (o *upOptions) finish() error {
 	if len(o.hosts) > 0 {
 		o.max = min(o.max, len(o.hosts))
 	}
-	_, hasPoolLabel := o.worker.Labels[poolLabel]
+	_, hasPoolLabel := o.worker.Labels[api.PoolLabel]
 	switch {
 	case !poolName.MatchString(o.name):
 		return usage("--name %.80q: use up to 30 lower-case letters, digits and hyphens, as in gpu-2", o.name)
@@ -113,7 +111,7 @@ func (o *upOptions) finish() error {
 	case o.max > maxPoolWorkers:
 		return usage("--max: a pool has at most %d workers", maxPoolWorkers)
 	case hasPoolLabel:
-		return usage("the label %s holds the pool's name: set it with --name", poolLabel)
+		return usage("the label %s holds the pool's name: set it with --name", api.PoolLabel)
 	}
 	unused, when := clientFlags, "without"
 	if o.joins() {
@@ -159,12 +157,8 @@ func (o *upOptions) owner() string {
 // trust lets the cluster's owner run any program, unless --allow-command says which ones are allowed.
 // The workers check each job's user, so a person who is admitted later gains nothing from this.
 func (o *upOptions) trust(owner string) {
-	w := o.worker
-	if len(w.AllowCommands) > 0 {
-		return
-	}
-	if w.Owner = cmp.Or(w.Owner, owner); w.Owner != "" {
-		w.Programs.Sandbox = cmp.Or(w.Programs.Sandbox, box.Auto)
+	if w := o.worker; len(w.AllowCommands) == 0 {
+		w.Owner = cmp.Or(w.Owner, owner)
 	}
 }
 
@@ -179,7 +173,7 @@ func (o *upOptions) args(names ...[]string) (args []string) {
 }
 
 func (o *upOptions) poolConfig(id string) pool.Config {
-	kind := &pb.WorkerKind{Labels: map[string]string{poolLabel: o.name}, Slots: uint32(o.worker.Slots)}
+	kind := &pb.WorkerKind{Labels: map[string]string{api.PoolLabel: o.name}, Slots: uint32(o.worker.Slots)}
 	maps.Copy(kind.Labels, o.worker.Labels)
 	switch devices := o.worker.GPUDevices; devices {
 	case "", "all": // the coordinator learns the number from the first worker
@@ -190,6 +184,6 @@ func (o *upOptions) poolConfig(id string) pool.Config {
 	}
 	return pool.Config{
 		Name: o.name, ID: id, Launcher: o.cmd.Name(), Kind: kind, Min: o.min, Max: o.max, Hosts: o.hosts, IdleExit: o.idleExit,
-		Args: append(o.args(upWorkerFlags), "--label="+poolLabel+"="+o.name),
+		Args: append(o.args(upWorkerFlags), "--label="+api.PoolLabel+"="+o.name),
 	}
 }

@@ -29,11 +29,7 @@ type Remote struct {
 
 // Report implements Cluster.
 func (c Remote) Report(ctx context.Context, r *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
-	answer, err := pb.NewFleetServiceClient(c.Client.Conn()).ReportPool(ctx, r)
-	if err != nil {
-		return nil, api.AsError(err)
-	}
-	return answer, nil
+	return c.Client.ReportPool(ctx, r)
 }
 
 // Token implements Cluster.

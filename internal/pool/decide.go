@@ -56,6 +56,7 @@ type member struct {
 	Allocation // its ID is empty until it is listed
 	start
 	startedAt           time.Time
+	runningAt           time.Time // when it was first listed as running
 	firstSeen, lastSeen time.Time // as an attached worker
 	// onTrial means that its end would be a failed start.
 	onTrial bool
@@ -68,8 +69,8 @@ type start struct {
 }
 
 func newState(c Config) *state {
-	// A healthy worker stays for at least its idle time.
-	s := &state{min: c.Min, max: c.Max, trial: min(c.idleExit(false)*3/4-round, longestTrial)}
+	// A healthy worker stays for at least its idle time. The pool sees it come and go up to a round late.
+	s := &state{min: c.Min, max: c.Max, trial: min(c.idleExit(false)*3/4-2*round, longestTrial)}
 	for _, host := range c.Hosts {
 		s.sites = append(s.sites, &site{host: host})
 	}
@@ -134,6 +135,9 @@ func (s *state) listed(now time.Time, list []Allocation) {
 			m.State, m.Reason = Ended, ""
 		}
 		delete(unknown, m.Worker)
+		if m.State == Running {
+			m.runningAt = cmp.Or(m.runningAt, now)
+		}
 		if m.State == Ended && m.onTrial {
 			m.site.failed(now, m.startedAt, cmp.Or(m.Reason, "it ended without a message"))
 		}
@@ -248,15 +252,19 @@ func (s *state) count(matches func(*member) bool) (n int) {
 	return n
 }
 
-// reason says why workers don't start: the oldest reason of the queue, and each site's failure.
-func (s *state) reason() string {
+// reason says why workers don't start: the oldest reason of the queue, a silent worker, and each site's failure.
+func (s *state) reason(now time.Time) string {
 	var reasons []string
 	if i := slices.IndexFunc(s.members, func(m *member) bool { return m.State == Pending && m.Reason != "" }); i >= 0 {
 		reasons = append(reasons, s.members[i].Reason)
 	}
+	isSilent := func(m *member) bool { return m.firstSeen.IsZero() && now.Sub(cmp.Or(m.runningAt, now)) >= lostAfter }
+	if i := slices.IndexFunc(s.members, isSilent); i >= 0 {
+		reasons = append(reasons, s.members[i].Worker+" runs, but has not reached the coordinator: check --advertise and the firewall")
+	}
 	for _, t := range s.sites {
 		if t.pause > 0 {
-			reasons = append(reasons, fmt.Sprintf("%s failed to start (next try after %s): %s", cmp.Or(t.host, "a worker"), t.pause, t.failure))
+			reasons = append(reasons, fmt.Sprintf("%s failed to start (pause %s): %s", cmp.Or(t.host, "a worker"), t.pause, t.failure))
 		}
 	}
 	return strings.Join(reasons, "; ")

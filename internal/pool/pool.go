@@ -121,9 +121,10 @@ func (p *Pool) act(ctx context.Context) error {
 	if err := cmp.Or(p.renewToken(ctx), p.reconcile(ctx)); err != nil {
 		return err
 	}
+	began := time.Now()
 	for range startsPerRound {
 		order, ok := p.state.nextStart(time.Now())
-		if !ok || ctx.Err() != nil {
+		if !ok || ctx.Err() != nil || time.Since(began) > round { // a slow launcher must not delay the reports
 			break
 		}
 		p.start(ctx, order)
@@ -210,7 +211,7 @@ func (p *Pool) report(ctx context.Context, ends bool) (*pb.ReportPoolResponse, e
 	}})
 }
 
-func (p *Pool) reason() string { return publishable(cmp.Or(p.trouble, p.state.reason())) }
+func (p *Pool) reason() string { return publishable(cmp.Or(p.trouble, p.state.reason(time.Now()))) }
 
 var tokenPattern = regexp.MustCompile(`mr1-[\w-]{40,}`)
 

@@ -120,6 +120,9 @@ type Config struct {
 func (c Config) withDefaults() Config {
 	c.Name = cmp.Or(c.Name, randomName())
 	c.Slots = cmp.Or(c.Slots, runtime.GOMAXPROCS(0))
+	if c.Owner != "" && len(c.AllowCommands) == 0 { // no other user runs programs
+		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.Auto)
+	}
 	if c.hasTLS() {
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.On)
 	}

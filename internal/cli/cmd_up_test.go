@@ -1,0 +1,168 @@
+package cli
+
+import (
+	"io/fs"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// upLocal runs `up` with the example launcher.
+func (w *world) upLocal(args ...string) *process {
+	w.Helper()
+	if _, err := exec.LookPath("ps"); err != nil {
+		w.Skip("SKIPPED: the example launcher needs ps")
+	}
+	launcher, err := filepath.Abs("../../examples/launcher/local")
+	if err != nil {
+		w.Fatal(err)
+	}
+	return w.serve(append([]string{"up", "script", launcher, "--max=1", "--idle-exit=5m", "--drain-within=5m"}, args...)...)
+}
+
+// asGuest returns a world with a state folder of its own, which is logged in to w's cluster.
+func (w *world) asGuest(name, role string) *world {
+	w.Helper()
+	guest := *w
+	guest.env = []string{"XDG_STATE_HOME=" + w.TempDir()}
+	token := w.output(w.run("", "token", "create", "--role", role, "--name", name))
+	w.output(guest.run(token, "login", "/dev/stdin"))
+	return &guest
+}
+
+const anyLoopbackPort = "--listen=127.0.0.1:0"
+
+func TestUpRunsOnlyItsOwnersPrograms(t *testing.T) {
+	longtest.Skip(t)
+	w := newWorld(t, map[string]string{"data/a": "a\n"})
+	job := []string{"submit", "--wait", "--quiet", "--command=cat", "data/a"}
+	up := w.upLocal(anyLoopbackPort, "--data-root=data", "--log=debug")
+	w.want(w.run("", job...), 0, "a\n")
+	guest := w.asGuest("a-guest", "client")
+	w.want(guest.run("", job...), 1, "", "belongs to a-guest", "--allow-command")
+	w.want(guest.run("", "submit", "--wait", "--quiet", "--function=upper", "data/a"), 0, "A\n")
+
+	server := "--server=" + up.facts["server"]
+	w.want(w.run("", "up", "script", "true"), 2, "", "already up")
+	w.want(w.run("", "up", "script", "true", server), 2, "", "already has a pool")
+	w.want(guest.run("", "up", "script", "true", server), 2, "", "only an operator")
+	second := w.upLocal(server, "--name=second", "--data-root=data")
+	w.want(w.run("", append(job, "--label=pool=second")...), 0, "a\n")
+	w.want(guest.run("", append(job, "--label=pool=second")...), 1, "", "belongs to a-guest")
+
+	token, err := os.ReadFile(filepath.Join(up.facts["folder"], "token"))
+	if err != nil || strings.Contains(w.commandLines(), strings.TrimSpace(string(token))) {
+		t.Errorf("the token is missing, or on a command line: %v", err)
+	}
+	w.checkTokensArePrivate()
+	for _, p := range []*process{second, up} {
+		p.signal(syscall.SIGINT)
+		if got := p.wait(); got.status != 0 || strings.Contains(got.stderr, identity.TokenPrefix) {
+			t.Errorf("%+v", got)
+		}
+		if strings.Contains(w.commandLines(), "--name="+p.facts["id"]) {
+			t.Errorf("a worker of %s is left", p.facts["id"])
+		}
+	}
+}
+
+func (w *world) commandLines() string {
+	return w.output(w.finish(exec.Command("ps", "-A", "-ww", "-o", "args=")))
+}
+
+// checkTokensArePrivate checks that the pools' logs hold no token, and that only the user can read their tokens.
+func (w *world) checkTokensArePrivate() {
+	pools := os.DirFS(filepath.Join(w.dir, "state/millrace/pools"))
+	paths, _ := fs.Glob(pools, "*/*")
+	for _, path := range paths {
+		text, _ := fs.ReadFile(pools, path)
+		info, err := fs.Stat(pools, path)
+		isPrivate := err == nil && info.Name() == "token" && info.Mode().Perm() == 0o600
+		if strings.Contains(string(text), identity.TokenPrefix) && !isPrivate {
+			w.Errorf("%s exposes a token", path)
+		}
+	}
+}
+
+func TestUpContinuesJobsOnAnotherPort(t *testing.T) {
+	longtest.Skip(t)
+	w := newWorld(t, map[string]string{"a": "a\n"})
+	first := w.serve("up", "script", "true", anyLoopbackPort) // this launcher starts nothing
+	id := strings.TrimSpace(w.output(w.run("", "submit", "--command=cat", "a")))
+	first.signal(syscall.SIGKILL)
+	first.wait()
+	taken, err := net.Listen("tcp", first.facts["server"])
+	if err == nil {
+		defer taken.Close()
+	}
+	second := w.upLocal(anyLoopbackPort, "--data-root=.")
+	w.want(w.run("", "result", "--quiet", id), 0, "a\n")
+	if first.facts["id"] != second.facts["id"] {
+		t.Errorf("the pool was %v, and is %v", first.facts, second.facts)
+	}
+	w.want(w.run("", "token", "create", "--role=client", "--name=ben"), 1, "", "can read its keys")
+}
+
+func TestUpKeepsTheSavedLogin(t *testing.T) {
+	longtest.Skip(t)
+	w := newWorld(t, nil)
+	theirs := w.serve("up", "script", "true", anyLoopbackPort)
+	guest := w.asGuest("ben", "operator")
+	own := guest.serve("up", "script", "true", anyLoopbackPort)
+	if own.facts["id"] == theirs.facts["id"] {
+		t.Errorf("two clusters have the pool %s", own.facts["id"])
+	}
+	reaches := func(p *process, args ...string) {
+		t.Helper()
+		if got := guest.run("", append(args, "coordinators")...); !strings.Contains(got.stdout, p.facts["server"]) {
+			t.Errorf("%+v, want %s", got, p.facts["server"])
+		}
+	}
+	reaches(own)
+	reaches(theirs, "--server="+theirs.facts["server"])
+	own.signal(syscall.SIGKILL)
+	own.wait()
+	reaches(theirs)
+}
+
+func TestUpFlags(t *testing.T) {
+	here, _ := os.Getwd()
+	for _, test := range []struct{ flags, owner, args, fault string }{
+		{"", "anna", "--owner=anna", ""},
+		{"--server=other", "", "", ""},
+		{"--allow-command=wc", "anna", "--allow-command=wc", ""},
+		{"--slots=2 --data-root=.:ro --data-root=s3://b/c --label=a=b", "", "--data-root=HERE:ro,s3://b/c --label=a=b --slots=2", ""},
+		{flags: "--name=../x", fault: "--name"},
+		{flags: "--min=3 --max=2", fault: "--min"},
+		{flags: "--max=10001", fault: "at most"},
+		{flags: "--label=pool=x", fault: "--name"},
+		{flags: "--server=other --store=x", fault: "--store has no effect"},
+		{flags: "--pki=x", fault: "--pki has no effect"},
+	} {
+		o := addUpFlags(&cobra.Command{Use: "test"})
+		if err := o.cmd.ParseFlags(strings.Fields(test.flags)); err != nil {
+			t.Fatal(err)
+		}
+		if err := o.finish(); err != nil {
+			if test.fault == "" || !strings.Contains(err.Error(), test.fault) {
+				t.Errorf("%s: %v", test.flags, err)
+			}
+			continue
+		}
+		o.trust(test.owner)
+		got := strings.Fields(strings.ReplaceAll(strings.Join(o.poolConfig("id").Args, " "), here, "HERE"))
+		if test.fault != "" || !slices.Equal(got, strings.Fields(test.args+" --label=pool=test")) {
+			t.Errorf("%s: %v", test.flags, got)
+		}
+	}
+}

@@ -43,11 +43,11 @@ func (c *Coordinator) createProbe(ctx context.Context) {
 	own := fmt.Sprintf("%s%x/", probes, sha256.Sum256([]byte(c.config.Address)))
 	name := own + rand.Text()
 	err := errors.Join(store.DeleteAll(ctx, c.config.Store, own), c.config.Store.Create(ctx, name, strings.NewReader(name)))
-	if err != nil {
+	if err == nil {
+		c.probe = name
+	} else if !errors.Is(err, context.Canceled) {
 		c.config.Logger.Warn("workers reach the store only through this coordinator", "error", err)
-		return
 	}
-	c.probe = name
 }
 
 // chores are the leader's background operations in the store. A chore that fails returns to the

@@ -79,8 +79,12 @@ func addSetting(rows []settingRow, cmd *cobra.Command, flag *pflag.Flag, everywh
 	switch {
 	case everywhere:
 		of = "all"
+	case flag.Name == "server" && cmd.Parent().Name() == upName:
+		return rows // only the flag counts there
 	case flag.Name == "server", keys && of != coordinatorName && of != workerName:
 		of = "clients"
+	case cmd.Parent().Name() == upName && slices.Contains(slices.Concat(upPoolFlags, upWorkerFlags, upCoordinatorFlags), flag.Name):
+		of = upName
 	}
 	for i, row := range rows {
 		if row.flag.Name == flag.Name && row.flag.Usage == flag.Usage && row.flag.DefValue == flag.DefValue {

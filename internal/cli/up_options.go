@@ -76,20 +76,27 @@ func addUpFlags(cmd *cobra.Command) *upOptions {
 	f.StringVar(&o.name, "name", cmd.Name(), "the pool's `name`; without --server, each name is a cluster of its own")
 	f.AddFlagSet(groupOf(worker, upWorkerFlags))
 	f.AddFlagSet(groupOf(coordinator, upCoordinatorFlags))
-	for name, text := range map[string]string{ // their defaults differ here
-		"owner":   "let this user's jobs run any program (default: you, on your own cluster without --allow-command)",
-		"sandbox": "restrict programs to the allowed files: auto, on, off (default: auto if only the owner runs programs, else on)",
-		"listen":  "the address for clients and workers (default: " + sharedListen + ", or a free port)",
-		"store":   "where to keep jobs and results (default: a folder in $XDG_STATE_HOME/millrace/up)",
-		"server":  "start no coordinator, and add the pool to this cluster",
+	for name, text := range map[string]string{
+		"owner":   "you, on your own cluster without --allow-command",
+		"sandbox": "auto if only the owner runs programs, else on",
+		"listen":  sharedListen + ", or a free port",
+		"store":   "a folder in $XDG_STATE_HOME/millrace/up",
 	} {
-		f.Lookup(name).Usage = text
+		describeDefault(f.Lookup(name), text)
 	}
+	f.Lookup("server").Usage = "start no coordinator, and add the pool to this cluster"
 	groupFlags(cmd, []flagGroup{
 		{"The pool", slices.Concat(own, upPoolFlags)}, {"Its workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
 		{"Join a cluster that exists", clientFlags}, {"Other flags", []string{"help"}},
 	})
 	return o
+}
+
+// describeDefault replaces the text about the default of a borrowed flag.
+func describeDefault(flag *pflag.Flag, text string) {
+	meaning, _, _ := strings.Cut(flag.Usage, " (default: ")
+	flag.Usage = meaning + " (default: " + text + ")"
+	settings.Mark(flag, text)
 }
 
 // joins reports whether the pool joins a cluster that exists. MILLRACE_SERVER and the config file are

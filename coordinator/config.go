@@ -87,8 +87,9 @@ type Config struct {
 
 	// LoneWorker means that there is exactly one worker. Failures then omit its name.
 	LoneWorker bool
-	// Cores is as in ledger.Config.
-	Cores int
+	// Planner and Cores are as in ledger.Config.
+	Planner string
+	Cores   int
 	// RetainBytes is the size up to which a read-once result stays in Store, so that Save can keep it.
 	RetainBytes int64
 	// Continues is the state to start with, or nil. It can't be used with Lasting.
@@ -248,7 +249,7 @@ func (c Config) ledger() ledger.Config {
 	l.Sizes.Least = min(l.Sizes.Least, c.TargetLease)
 	l.MaxJobs, l.KeepJobs, l.MaxHeld, l.WaitForWorker = c.MaxJobs, c.KeepJobs, c.MaxMemory/memoryShares, c.WaitForWorker
 	l.LoneWorker, l.MaxBatchTime = c.LoneWorker, c.MaxBatchTime
-	l.Cores = c.Cores
+	l.Planner, l.Cores = c.Planner, c.Cores
 	return l
 }
 

@@ -86,6 +86,9 @@ type Config struct {
 	// LoneWorker is set if the only worker runs in the client's process. Errors then don't name the
 	// worker.
 	LoneWorker bool
+	// Planner names the lone worker if hosts help it, and is empty otherwise. It then only plans and commits,
+	// and the hosts do everything else.
+	Planner string
 	// Cores limits the leases of a stage without a program or function, unless it is 0. It is for a lone
 	// worker that has more slots than cores.
 	Cores int

@@ -164,6 +164,9 @@ func (l *Ledger) next(k *work) *task {
 
 // explainWorkers returns why no worker takes a batch. It applies the same rule as granting.
 func (l *Ledger) explainWorkers(t *task) []why.Reason {
+	if l.cfg.Planner != "" { // the client reports its hosts itself
+		return nil
+	}
 	if l.fleet.Attached() == 0 {
 		return []why.Reason{{Kind: why.NoWorkers}}
 	}

@@ -163,7 +163,7 @@ func (t *task) remember(e attemptError, now plan.Time) {
 // decide chooses whether a failed batch ends its job, is halved, or is retried.
 func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 	switch row := &failures[class]; {
-	case row.ends, class == plan.ClassNoRoom && l.cfg.LoneWorker: // there is no other disk
+	case row.ends, class == plan.ClassNoRoom && l.cfg.LoneWorker && l.cfg.Planner == "": // there is no other disk
 		l.failJobBy(t, FailedForGood)
 	case spends && t.work.job.overBudget():
 		l.failJobBy(t, spentReason(t)+overBudget)
@@ -437,7 +437,8 @@ func (l *Ledger) checkExcluded(t *task) {
 // set.
 func (l *Ledger) hasCandidate(t *task, away bool) bool {
 	return l.fleet.Some(func(w *workers.Worker) bool {
-		reachable := w.Attached || away && w.Expected
+		startingHost := l.cfg.Planner != "" && !t.work.group.plans && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
+		reachable := w.Attached || away && (w.Expected || startingHost)
 		if !reachable || w.Draining || w.Cordoned {
 			return false
 		}

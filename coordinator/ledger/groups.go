@@ -20,6 +20,8 @@ type group struct {
 	labelKeys  []string // sorted
 	processors []string
 	needs      needs.Sum
+	planner    string            // Config.Planner
+	plans      bool              // the planner is the only member; otherwise it is no member
 	members    []*workers.Worker // in no order
 	queues     []*queue          // non-empty ones, in no order
 	stages     int               // how many stages use the group
@@ -36,6 +38,9 @@ const (
 
 // missing returns the first requirement that the worker lacks, if any.
 func (g *group) missing(w *workers.Worker) why.Reason {
+	if g.planner != "" && g.plans != (string(w.Worker) == g.planner) {
+		return why.Reason{Kind: why.Reserved}
+	}
 	for _, key := range g.labelKeys {
 		if value, has := w.Labels[key]; !has || value != g.labels[key] {
 			return why.Reason{Kind: why.LacksLabel, Name: key + "=" + g.labels[key]}
@@ -58,10 +63,12 @@ func (l *Ledger) acquireGroup(k *work) *group {
 	if k.plan != nil {
 		processors = k.plan.Requires
 	}
-	key := fmt.Sprintf("%q%q%d %d", labels, processors, k.needs.CPUs, k.needs.GPUs)
+	plans := l.cfg.Planner != "" && k.plansOrCommits()
+	key := fmt.Sprintf("%q%q%d %d %t", labels, processors, k.needs.CPUs, k.needs.GPUs, plans)
 	g := l.groups[key]
 	if g == nil {
 		g = &group{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors, needs: k.needs}
+		g.planner, g.plans = l.cfg.Planner, plans
 		l.groups[key] = g
 		for w, h := range l.loads {
 			g.admit(w, h)
@@ -69,6 +76,11 @@ func (l *Ledger) acquireGroup(k *work) *group {
 	}
 	g.stages++
 	return g
+}
+
+// plansOrCommits reports whether a stage lists or moves the user's files, or changes the plan.
+func (k *work) plansOrCommits() bool {
+	return k.plan == nil || k.plan.GetReplans() || k.plan.GetCommits()
 }
 
 // releaseGroup deletes a group when its last stage has ended.

@@ -85,6 +85,9 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	}
 	l.timers.less, l.candidates.less = timer.before, l.servedBefore
 	for _, id := range s.Workers {
+		if cfg.LoneWorker { // the earlier process has taken its worker and its hosts with it
+			break
+		}
 		l.fleet.Expect(id, at)
 		l.awaited[id] = true
 		l.scheduleCheck(l.fleet.Get(id))

@@ -181,6 +181,8 @@ func (l *Ledger) gossiped(e Gossiped) {
 	if w != nil {
 		l.checkLiveness(w)
 		l.wake(w)
+	} else if l.cfg.Planner != "" { // a batch may have waited for a host that has failed to start
+		l.checkAllExcluded()
 	}
 }
 

@@ -59,7 +59,11 @@ unchanged. Progress and errors go to standard error.
 Without these flags, the first argument is a query, a .sql file with a query, or
 a job file. An argument that names an existing file is never taken for a query.
 With a job file, flags override its settings, and files named after it replace
-its input. All relative paths start at the working directory.`
+its input. All relative paths start at the working directory.
+
+With --ssh, other machines run the batches. They need only an ssh login and the
+programs that the job calls. Millrace sends itself, your scripts and the input,
+and the result arrives here.`
 
 const runExample = `  # Count requests by status
   millrace run "SELECT status, count(*) AS n FROM 'logs/*.csv' GROUP BY status"
@@ -85,6 +89,9 @@ const runExample = `  # Count requests by status
   # Write one output file per input file
   millrace run --shell --command 'sort | uniq -c' 'books/**/*.txt' \
     -o counts/ --output-name '{dir}/{stem}.txt'
+
+  # Do the work on two other machines
+  millrace run --ssh node1,node2 --command 'wc -w' 'books/**/*.txt'
 
   # Search standard input; grep exits with 1 if nothing matches
   cat big.log |
@@ -133,11 +140,14 @@ type runOptions struct {
 	runner.Local
 	gpuDevices string
 	dryRun     bool
+	hosts      string
 }
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
 	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
+	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four at once there")
+	f.StringArrayVar(&o.Files, "upload-file", nil, "with --ssh, also send this `file` or folder for the program or function, such as a model (repeatable)")
 	f.BoolVar(&o.dryRun, "dry-run", false, "print the command for each file, line or value without running it")
 	f.StringVar(&o.Store, "store", "", "save progress in this `folder` or bucket URL, so the same command continues after a failure or an interruption")
 	f.BoolVar(&o.Incremental, "incremental", false, "read only the files that no earlier run with this --store has finished, and add to the output")
@@ -222,6 +232,9 @@ func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*
 func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	if o.GPUs, err = gpu.Find(o.gpuDevices); err != nil {
 		return &exitError{statusUsage, err}
+	}
+	if err := o.useHosts(job.Spec); err != nil {
+		return err
 	}
 	if o.Args, o.Continues = a.runArgs, a.saved; o.Continues != nil && o.Store != "" {
 		return usage("a saved run can't move to a store: leave out --store or --continue")

@@ -24,6 +24,9 @@ import (
 
 const workerName = "worker"
 
+// minWorkerMemory is the lowest --max-memory, in bytes.
+const minWorkerMemory = 64 << 20
+
 const workerLong = `Run a worker, which processes batches for a coordinator. Give --join the gossip
 address of any cluster member, or use a --token. The worker prints its name and
 gossip address, and logs to standard error.
@@ -98,7 +101,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
 	f.Count(&c.Slots, "slots", "all cores", 1, "run this many batches at once")
 	addGPUFlag(f, &c.GPUDevices)
-	f.Bytes(&c.MemoryBytes, "max-memory", "70% of free memory", 64<<20, "the memory limit for batches")
+	f.Bytes(&c.MemoryBytes, "max-memory", "70% of free memory", minWorkerMemory, "the memory limit for batches")
 	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
 	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for large queries, and for remote Parquet")
 	f.Text(&c.Programs.Cache, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")

@@ -43,6 +43,7 @@ var commonFlags = map[string][]commonFlag{
 	"millrace run": slices.Concat(jobFlagsInBrief, []commonFlag{
 		{"each-line", "run the program once for each line"},
 		{"concurrency", "run this many programs or calls at once"},
+		{"ssh", "run the batches on these machines"},
 		{"retries", "retry a failure this many times"},
 		{"timeout", "stop a run or call after this time, as in 30s"},
 		{"quiet", "hide progress and the summary"},

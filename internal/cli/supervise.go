@@ -130,6 +130,9 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 		_ = child.Started(next) // these settings were encoded before
 	}
 	limitWorkerMemory(c.MemoryBytes)
+	if c.Tunneled && c.Labels[hostLabel] != "" {
+		return a.runHost(ctx, c, s)
+	}
 	w, err := server.New(ctx, c)
 	if err != nil {
 		return startError(ctx, err)

@@ -12,7 +12,9 @@ import (
 	"log/slog"
 	"net"
 	"path/filepath"
+	"slices"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -25,6 +27,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/origin"
+	"github.com/millrace/millrace/internal/pool/ssh"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/session"
@@ -77,6 +81,10 @@ type Config struct {
 	Modules     map[string]string
 	ReadsEdited bool
 	Increment   *agent.Increment
+	// Hosts is the number of hosts for which the worker plans. If Origin is set, it starts them, and the worker only
+	// plans and commits.
+	Hosts  int
+	Origin *origin.Config
 	// Labels are the worker's labels. They should include every label that the job requires.
 	Labels map[string]string
 	// Console is the standard input and output of streaming jobs. It may be nil.
@@ -104,6 +112,7 @@ type Cluster struct {
 	coordinator *coordinator.Coordinator
 	store       store.Store
 	saving      atomic.Bool
+	hosts       *origin.Server // nil without Config.Origin
 
 	listener *bufconn.Listener
 	server   *grpc.Server
@@ -144,6 +153,9 @@ func Start(config Config) (*Cluster, error) {
 	c.alive, c.cancel = context.WithCancelCause(context.Background())
 	coordinatorConfig := coordinator.Config{Logger: config.Logger, LoneWorker: true, Cores: config.Cores}
 	coordinatorConfig.RetainBytes, coordinatorConfig.Continues = config.RetainBytes, config.Continues
+	if config.Origin != nil {
+		coordinatorConfig.Planner, coordinatorConfig.Lease = workerName, hostLease
+	}
 	if config.Store != nil {
 		c.persist(&coordinatorConfig)
 	} else {
@@ -165,7 +177,34 @@ func Start(config Config) (*Cluster, error) {
 	if err := c.join(config, !coordinatorConfig.Lasting); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
+	if err := c.startHosts(config); err != nil {
+		return nil, errors.Join(err, c.Close())
+	}
 	return c, nil
+}
+
+// workerName names the worker in this process.
+const workerName = "embedded"
+
+// hostLease is how long a host may be silent. It is long, because heartbeats wait behind data on a slow line, and
+// because ssh reports a lost host anyway.
+const hostLease = 30 * time.Second
+
+// startHosts starts the hosts of config.Origin, if there are any.
+func (c *Cluster) startHosts(config Config) (err error) {
+	if config.Origin == nil {
+		return nil
+	}
+	if slices.ContainsFunc(config.Origin.Hosts, func(h ssh.Host) bool { return h.Name == workerName }) {
+		return api.Errorf(api.Invalid, "a host can't be called %s, like the worker on this machine: write USER@%[1]s", workerName)
+	}
+	setup := config.Origin.Setup
+	setup.ReadsEdited = config.ReadsEdited
+	if n := config.Increment; n != nil {
+		setup.Increment, setup.IncrementSink = n.Name, n.Sink
+	}
+	c.hosts, err = origin.Start(*config.Origin, c.coordinator, c.store)
+	return err
 }
 
 // addScratchStore sets config.Store to a temporary store, which keeps objects in memory and spills to a
@@ -213,7 +252,7 @@ func (c *Cluster) join(config Config, alone bool) error {
 	c.Client = api.NewClient(forClient)
 	worker, err := agent.New(agent.Config{
 		Alone: alone, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
-		Name: "embedded", Slots: config.Slots, GPUs: config.GPUs, Cores: config.Cores,
+		Name: workerName, Hosts: config.Hosts, Slots: config.Slots, GPUs: config.GPUs, Cores: config.Cores,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console, ProgramOutput: config.ProgramOutput, Force: config.Force,
@@ -254,6 +293,9 @@ func (c *Cluster) start(name string, part func() error) {
 // Close stops the cluster, and waits for its goroutines. It returns their errors, except those that the
 // shutdown itself causes.
 func (c *Cluster) Close() error {
+	if c.hosts != nil { // first, because the worker may remove the staging folder
+		c.hosts.Close()
+	}
 	c.cancel(errClosed)
 	if c.Client != nil {
 		c.Client.Close() // ignore the error, which only says that open calls were interrupted

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -17,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/pool/ssh"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -36,6 +38,12 @@ type Local struct {
 	Version string
 	// Logger receives the logs of the embedded coordinator and worker.
 	Logger *slog.Logger
+
+	// Hosts run the batches instead of this machine, unless there are none. HostArgs are the flags of their workers.
+	Hosts    []ssh.Host
+	HostArgs []string
+	// Files are further files and folders that programs need on the hosts.
+	Files []string
 
 	// Store is the folder or bucket URL that keeps the job's progress, so that a later run can continue
 	// the job. If Store is empty, see Args.
@@ -73,7 +81,11 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	r := newRun(nil, spec, o)
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
 	dropStageLabels(spec)
-	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, len(local.GPUs)), checkIncremental(spec, local))
+	gpus := len(local.GPUs)
+	if len(local.Hosts) > 0 { // each host checks its own
+		gpus = math.MaxInt
+	}
+	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus), checkIncremental(spec, local))
 	if err == nil {
 		err = temp.With(func(folder string) error { return r.runEmbedded(ctx, local, folder) })
 	}
@@ -106,21 +118,29 @@ func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
 
 // runEmbedded starts a coordinator and a worker, runs the job on them, and stops them. Temporary files go
 // into the given folder.
-func (r *run) runEmbedded(ctx context.Context, local Local, folder string) (err error) {
+func (r *run) runEmbedded(ctx context.Context, local Local, folder string) error {
 	if err := r.copyPipes(ctx, folder); err != nil {
 		return err
 	}
 	config := embedded.Config{
-		Slots: local.Slots, MemoryBytes: local.MemoryBytes, Folder: folder, Labels: r.spec.GetLabels(), GPUs: local.GPUs,
+		Slots: local.Slots, MemoryBytes: local.MemoryBytes, Folder: folder, Labels: r.spec.GetLabels(), GPUs: local.GPUs, Hosts: len(local.Hosts),
 		Functions: local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.Store != "",
 		WarmSQL: slices.ContainsFunc(api.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
-	}
-	if slots := max(r.slots(local), slotsForNeeds(r.spec, local)); slots > local.Slots {
-		config.Slots, config.Cores, r.summary.Local.Slots = slots, local.Slots, int32(slots)
 	}
 	if r.WantProgramOutput {
 		config.ProgramOutput = r.emitProgramOutput
 	}
+	if len(local.Hosts) > 0 && !r.Explain {
+		return r.runOnHosts(ctx, local, config)
+	}
+	if slots := max(r.slots(local), slotsForNeeds(r.spec, local)); slots > local.Slots {
+		config.Slots, config.Cores, r.summary.Local.Slots = slots, local.Slots, int32(slots)
+	}
+	return r.runWith(ctx, local, config)
+}
+
+// runWith starts or continues the job on an embedded cluster with this configuration.
+func (r *run) runWith(ctx context.Context, local Local, config embedded.Config) (err error) {
 	if local.Incremental {
 		return r.runIncremental(ctx, local, config)
 	}

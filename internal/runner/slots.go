@@ -19,12 +19,21 @@ const (
 // slots returns the number of slots for a local job. It emits a note if they are too few for the job's
 // concurrency.
 func (r *run) slots(local Local) int {
-	wanted := int(r.spec.GetLimits().GetConcurrency())
-	stages := slices.DeleteFunc(api.Stages(r.spec), func(s *pb.Stage) bool {
+	slots, limit := slotsForConcurrency(r.spec, local)
+	if limit != "" {
+		r.notef("-j is %d, but %s allows only %d at once", r.spec.GetLimits().GetConcurrency(), limit, slots)
+	}
+	return slots
+}
+
+// slotsForConcurrency returns the slots for a job's concurrency. If they are too few, it also names their limit.
+func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string) {
+	wanted := int(spec.GetLimits().GetConcurrency())
+	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool {
 		return !runsUsersCode(s) || api.SharesProcess(s.GetPython(), s.GetPythonOptions())
 	})
-	if wanted <= local.Slots || len(stages) == 0 || r.spec.GetFollow() != nil {
-		return local.Slots
+	if wanted <= local.Slots || len(stages) == 0 || spec.GetFollow() != nil {
+		return local.Slots, ""
 	}
 	most, cause := embedded.MaxSlots, "one machine"
 	if fit := (maxOpenFiles() - spareFiles) / (filesPerProcess * len(stages)); fit < most {
@@ -34,9 +43,9 @@ func (r *run) slots(local Local) int {
 		most, cause = local.Slots, "--slots"
 	}
 	if wanted > most {
-		r.notef("-j is %d, but %s allows only %d at once", wanted, cause, most)
+		return most, cause
 	}
-	return min(wanted, most)
+	return wanted, ""
 }
 
 // runsUsersCode reports whether a stage is a program or a function.

@@ -171,7 +171,7 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 		}
 	}
 	for _, path := range more {
-		if err := u.addProgramTree(path); err != nil {
+		if err := eachFile(path, u.addProgramFile); err != nil {
 			return nil, invalid("--upload-file: %v", err)
 		}
 	}
@@ -274,19 +274,19 @@ func (u *uploadList) addWithImports(path string) error {
 	return nil
 }
 
-// addProgramTree adds a file, or all files below a folder. It follows links, which model caches use.
-func (u *uploadList) addProgramTree(path string) error {
+// eachFile visits a file, or all files below a folder. It follows links, which model caches use.
+func eachFile(path string, visit func(string) error) error {
 	switch info, err := os.Stat(path); {
 	case err != nil:
 		return err
 	case info.Mode().IsRegular():
-		return u.addProgramFile(path)
+		return visit(path)
 	case !info.IsDir():
 		return fmt.Errorf("%s is neither a file nor a folder", path)
 	}
 	entries, err := os.ReadDir(path)
 	for i := 0; i < len(entries) && err == nil; i++ {
-		err = u.addProgramTree(filepath.Join(path, entries[i].Name()))
+		err = eachFile(filepath.Join(path, entries[i].Name()), visit)
 	}
 	return err
 }

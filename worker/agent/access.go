@@ -53,7 +53,7 @@ func (a *Agent) connectStore(coordinator string, distant bool, r *pb.Attached) {
 	}
 	s := a.access
 	s.remote.Use(conn)
-	s.distant.Store(distant || location.IsURL(r.GetStore()))
+	s.distant.Store(distant || a.config.Roots.Origin() != nil || location.IsURL(r.GetStore()))
 	if s.conn != nil {
 		s.conn.Close() // calls in progress fail and are retried
 	}

@@ -60,6 +60,9 @@ func (a *Agent) attempt(r *running) {
 	if !r.lease.GetGuest() {
 		a.busy.Add(-1)
 	}
+	if a.config.AfterAttempt != nil {
+		a.config.AfterAttempt()
+	}
 	traced(outcome)
 	a.noteFailure(outcome)
 	ended := session.Finished{Fence: fence(r.lease.GetFence()), Result: outcome, Bytes: int64(proto.Size(outcome))}

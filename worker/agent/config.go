@@ -60,6 +60,8 @@ type Config struct {
 	Console *Console
 	// ProgramOutput receives the standard error of programs as they write it; may be nil.
 	ProgramOutput func(*pb.LogEntry)
+	// AfterAttempt is called before an attempt's outcome is reported; may be nil.
+	AfterAttempt func()
 	// Roots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.
 	Roots *roots.Roots
 	// Network holds the addresses that jobs may connect to; nil allows all.
@@ -87,8 +89,10 @@ type Config struct {
 	// Resumable is as in planner.Deps.
 	Resumable bool
 	// Alone means that this is the only worker, and that the coordinator and all jobs end with it. The worker
-	// then removes uncommitted output files when it exits.
+	// then removes uncommitted output files when it exits. A host of `run --ssh` sets it too, but removes none.
 	Alone bool
+	// Hosts is the number of hosts that run the batches which this worker plans, for `run --ssh`.
+	Hosts int
 	// KeepsFiles reports whether an Alone worker must leave those files to a later process; may be nil.
 	KeepsFiles func() bool
 	// Modules replaces the source code of Python functions, by FILE.py:FUNCTION. A continued job's plan has

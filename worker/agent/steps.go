@@ -147,6 +147,9 @@ func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fil
 	if deps.SlotBytes = trial.MemoryBytes; !a.config.Alone {
 		deps.FleetSlots = slots
 	}
+	if deps.ForHosts { // they may not have attached yet, so they count as machines like this one
+		deps.FleetSlots = a.config.Hosts * a.config.Cores
+	}
 	deps.Try = func(ctx context.Context, query *pb.SqlStep, in processor.Input, out processor.Output) error {
 		step := a.engine.Step(query, nil)
 		defer step.Close()
@@ -158,7 +161,7 @@ func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fil
 func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	return planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
-		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files,
+		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files, ForHosts: a.config.Hosts > 0,
 		Resumable: a.config.Resumable, Begin: a.beginning, TempDir: a.temp.Path(), Increment: a.config.Increment.input(),
 	}
 }

@@ -121,6 +121,9 @@ func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 	r.stored.Forget(number)
 	r.Logs.End(number)
 	err = errors.Join(err, r.Uploads.End(number))
+	if r.Roots.Origin() != nil { // the origin decides whether a later run needs the files
+		return err
+	}
 	discarded := map[uint32]bool{}
 	for _, c := range contexts {
 		if to := target.Of(r.Roots, r.Network, c); to != nil && !discarded[c.GetRetry()] {

@@ -143,7 +143,8 @@ const batchesPerThread = 4
 func (b *builder) isCrowded() bool {
 	isProgram := func(s *pb.Step) bool { return s.GetCommand() != nil }
 	usersCode := b.current.GetCalls() != nil || slices.ContainsFunc(b.current.GetSteps(), isProgram)
-	manySlots := b.deps.FleetSlots == 0 && int(b.spec.GetLimits().GetConcurrency()) > batchesPerThread*max(b.deps.Threads, 1)
+	slotsFollowJob := b.deps.FleetSlots == 0 || b.deps.ForHosts
+	manySlots := slotsFollowJob && int(b.spec.GetLimits().GetConcurrency()) > batchesPerThread*max(b.deps.Threads, 1)
 	return b.current.GetCalls().GetShared() || usersCode && manySlots
 }
 

@@ -66,7 +66,7 @@ func (b *builder) mayBeOneBatch() bool {
 // trial returns the number of rows that a partial query gives for the first records. It returns 0 if the
 // query fails, which the job then reports.
 func (b *builder) trial(ctx context.Context, d *derive.Derivation) int64 {
-	if b.deps.Try == nil || !d.MergesRows() || isRemoteParquet(b.plan) { // which would be fetched whole
+	if b.deps.Try == nil || !d.MergesRows() || b.isRemoteParquet(b.plan) { // which would be fetched whole
 		return 0
 	}
 	var splits []*pb.Split

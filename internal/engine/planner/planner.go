@@ -35,6 +35,8 @@ type Deps struct {
 	Threads int
 	// FleetSlots is the number of slots that may run the job; 0 if there is only this machine.
 	FleetSlots int
+	// ForHosts means that the hosts of `run --ssh` run the batches. They fetch local files like objects.
+	ForHosts bool
 	// Resumable means that the user wants finished batches to survive a failure of this process.
 	Resumable bool
 	// SlotBytes is the memory of one of this worker's slots for the job.

@@ -14,8 +14,8 @@ import (
 // leastParquetBytes replaces leastObjectBytes for Parquet, of which a query often fetches only a tenth.
 const leastParquetBytes = 128 << 20
 
-func isRemoteParquet(files *pb.Plan) bool {
-	return files.GetFormat() == pb.Format_FORMAT_PARQUET && slices.ContainsFunc(files.GetFragments(), source.IsObject)
+func (b *builder) isRemoteParquet(files *pb.Plan) bool {
+	return files.GetFormat() == pb.Format_FORMAT_PARQUET && (b.deps.ForHosts || slices.ContainsFunc(files.GetFragments(), source.IsObject))
 }
 
 // addSelections tells each query's step what it needs of remote Parquet files.
@@ -26,7 +26,7 @@ func (b *builder) addSelections(ctx context.Context) {
 			if i == 0 && step.GetSql() != nil {
 				tables = append(tables, &pb.Table{Name: "batch", Columns: step.GetSql().GetColumns(), Files: b.scannedBy(stage)})
 			}
-			if tables = slices.DeleteFunc(tables, func(t *pb.Table) bool { return !isRemoteParquet(t.GetFiles()) }); len(tables) > 0 {
+			if tables = slices.DeleteFunc(tables, func(t *pb.Table) bool { return !b.isRemoteParquet(t.GetFiles()) }); len(tables) > 0 {
 				step.GetSql().Selections = b.selections(ctx, step.GetSql(), tables)
 			}
 		}

@@ -103,6 +103,9 @@ type Part struct {
 	Path func() (string, error)
 	// Download copies an object to a new local file; nil unless the part is in a bucket or on a web server.
 	Download func(ctx context.Context, path string) error
+	// Borrow returns a program's path for a copy of the file; nil except on a host of `run --ssh`. The caller
+	// calls release, also after an error.
+	Borrow func(ctx context.Context) (path string, release func(), err error)
 	// Check returns INPUT_GONE if the file has changed since planning. Call it after reading by path.
 	Check func() error
 

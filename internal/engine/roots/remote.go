@@ -127,12 +127,12 @@ func (r *Roots) inStore(l location.Location) bool {
 	return false
 }
 
-// checkURL returns the root of a job's URL, or nil if r is nil.
+// checkURL returns the root of a job's URL, or nil if r is unconfined.
 func (r *Roots) checkURL(url string, write bool) (*remote, error) {
 	if err := location.Check(url); err != nil {
 		return nil, fmt.Errorf("%s: %w", location.Redacted(url), err)
 	}
-	if r == nil {
+	if r.unconfined() {
 		return nil, nil
 	}
 	root, err := r.findRemote(url)
@@ -159,7 +159,7 @@ func (r *Roots) bucket(url string, write bool) (b bucket.Bucket, key string, err
 	switch {
 	case err != nil:
 		return nil, "", err
-	case r == nil:
+	case r.unconfined():
 		b, err = ownBucket(l)
 		return b, l.Key, err
 	}

@@ -31,6 +31,7 @@ type Roots struct {
 	all     bool // "/" is a writable root
 	folders []folder
 	remotes []remote
+	origin  Origin   // nil except on a host of `run --ssh`
 	stores  sync.Map // the set of location.Location that HideStore got
 }
 
@@ -175,7 +176,7 @@ func (r *Roots) Close() error {
 
 // Folders returns the local roots as given, made absolute. For nil Roots it returns "/".
 func (r *Roots) Folders() []string {
-	if r == nil {
+	if r.unconfined() {
 		return []string{"/"}
 	}
 	names := make([]string, len(r.folders))
@@ -226,7 +227,7 @@ func (r *Roots) checkLocal(path string) error {
 	switch {
 	case location.IsURL(path):
 		return &fs.PathError{Op: "open", Path: location.Redacted(path), Err: errors.New("only a local path works here")}
-	case r == nil:
+	case r.unconfined():
 		return nil
 	case !filepath.IsAbs(path):
 		return r.outside(path, "is a relative path: give an absolute one below the folders that this worker serves")

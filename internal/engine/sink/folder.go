@@ -39,7 +39,8 @@ type files interface {
 type Folder struct {
 	layout
 	roots    files
-	delivers bool // see Deliver
+	origin   roots.Origin // has the folder, unless it is nil; only Begin works then
+	delivers bool         // see Deliver
 }
 
 // Check fails if the folder is a file, or if it has entries and the job needs it empty. Another job's

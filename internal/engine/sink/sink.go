@@ -59,5 +59,5 @@ func In(r *roots.Roots, job *pb.JobContext) FileTarget {
 	if location.IsURL(job.GetSpec().GetSink().GetFiles().GetFolder()) {
 		return inBucket(r, layoutOf(job))
 	}
-	return &Folder{layout: layoutOf(job), roots: r}
+	return &Folder{layout: layoutOf(job), roots: r, origin: r.Origin()}
 }

@@ -175,7 +175,10 @@ func (w *fileWriter) Abandon() {
 }
 
 // Begin implements Target.
-func (f *Folder) Begin(_ context.Context, worker, attempt string, splits []*pb.Split) (Writer, error) {
+func (f *Folder) Begin(ctx context.Context, worker, attempt string, splits []*pb.Split) (Writer, error) {
+	if f.origin != nil {
+		return f.newWriter(&originStager{ctx: ctx, origin: f.origin, folder: &f.layout}, worker, attempt, splits)
+	}
 	staging, err := f.find()
 	if err != nil {
 		return nil, err

@@ -84,17 +84,26 @@ type block struct {
 	cancelled bool
 }
 
+// rangeReader is a bucket.Bucket or a roots.Origin.
+type rangeReader interface {
+	Read(ctx context.Context, o bucket.Object, offset, length int64) (io.ReadCloser, error)
+}
+
 // remote is one version of an object.
 type remote struct {
-	bucket bucket.Bucket
+	bucket rangeReader
 	object bucket.Object
 	spool  *Spool  // nil unless several batches read the same bytes
 	name   spooled // without a range
 }
 
-func remoteOf(f *pb.Fragment, o Options) (remote, error) {
-	b, key, err := o.Roots.Bucket(f.GetPath())
-	r := remote{bucket: b, object: bucket.Object{Key: key, Size: f.GetSizeBytes(), Version: f.GetVersion()}}
+func remoteOf(f *pb.Fragment, o Options) (r remote, err error) {
+	if atOrigin(f, o.Roots) {
+		r.bucket, r.object = o.Roots.Origin(), originFile(f)
+	} else {
+		r.object = bucket.Object{Size: f.GetSizeBytes(), Version: f.GetVersion()}
+		r.bucket, r.object.Key, err = o.Roots.Bucket(f.GetPath())
+	}
 	if f.GetNumbered() || o.again {
 		r.spool, r.name = o.Spool, spooled{job: o.Job, path: f.GetPath(), version: f.GetVersion()}
 	}

@@ -60,6 +60,11 @@ func verify(file File, f *pb.Fragment) error {
 // Current returns a copy of a fragment with the size, time and version that its file has now.
 func Current(ctx context.Context, f *pb.Fragment, in *roots.Roots) (*pb.Fragment, error) {
 	now := proto.CloneOf(f)
+	if atOrigin(f, in) {
+		o, err := in.Origin().Stat(ctx, f.GetPath())
+		now.SizeBytes, now.ModifiedUnixNanos = o.Size, o.Modified.UnixNano()
+		return now, err
+	}
 	if !IsObject(f) {
 		info, err := in.Stat(f.GetPath())
 		if err == nil {

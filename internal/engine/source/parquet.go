@@ -17,7 +17,7 @@ func (o Options) object(f *pb.Fragment) (processor.Object, error) {
 		return processor.Object{}, openError(f, err)
 	}
 	return processor.Object{
-		URL: f.GetPath(), Version: f.GetVersion(), Size: f.GetSizeBytes(),
+		URL: f.GetPath(), Version: r.object.Version, Size: f.GetSizeBytes(),
 		Copy: func(ctx context.Context, offset, length int64, to io.Writer) error {
 			return readFailed(ctx, f, r.copy(ctx, offset, length, to))
 		},

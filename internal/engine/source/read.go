@@ -75,7 +75,12 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	if f.GetUnit() != pb.Unit_UNIT_RECORDS {
 		p.Check = func() error { return check(f, r.options) }
 		p.Path = func() (string, error) { return r.options.Path(f.GetPath()) }
-		if r.options.isRemote(f) {
+		if atOrigin(f, r.options.Roots) {
+			p.Borrow = func(ctx context.Context) (string, func(), error) {
+				path, release, err := r.options.Roots.Origin().Borrow(ctx, originFile(f), f.GetName())
+				return path, release, readFailed(ctx, f, err)
+			}
+		} else if r.options.isRemote(f) {
 			p.Download = func(ctx context.Context, path string) error { return copyFile(ctx, f, r.options, path, 0o600) }
 		} else if !r.options.uploaded() {
 			p.File = func() (*os.File, error) { return r.options.Roots.OpenForProgram(f.GetPath()) }
@@ -136,7 +141,7 @@ func splitBytes(s *pb.Split) int64 {
 // check returns a failure of class INPUT_GONE if a file has changed since planning. An object needs no
 // check, because each read demands its version.
 func check(f *pb.Fragment, o Options) error {
-	if IsObject(f) {
+	if IsObject(f) || atOrigin(f, o.Roots) {
 		return nil
 	}
 	file, err := openChecked(context.Background(), f, o)

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -109,7 +110,19 @@ func (o Options) Path(path string) (string, error) {
 }
 
 // isRemote reports whether requests read a fragment. Replay uploads a record under its object's URL.
-func (o Options) isRemote(f *pb.Fragment) bool { return IsObject(f) && !o.Uploads.Has(f.GetPath()) }
+func (o Options) isRemote(f *pb.Fragment) bool {
+	return IsObject(f) && !o.Uploads.Has(f.GetPath()) || atOrigin(f, o.Roots)
+}
+
+// atOrigin reports whether a fragment is a file on the user's machine, and this process a host of `run --ssh`.
+func atOrigin(f *pb.Fragment, in *roots.Roots) bool {
+	return in.Origin() != nil && f.GetPath() != "" && !IsObject(f)
+}
+
+// originFile returns the planned version of such a file.
+func originFile(f *pb.Fragment) bucket.Object {
+	return bucket.Object{Key: f.GetPath(), Size: f.GetSizeBytes(), Version: VersionOf(f), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
+}
 
 // open opens a fragment's file. The context must last until the file is closed.
 func (o Options) open(ctx context.Context, f *pb.Fragment) (File, error) {
@@ -168,7 +181,7 @@ func MaxRecordBytes(src *pb.Source) int64 {
 // ForEach calls f with the index of each fragment, as each does. Objects get many threads, whatever the
 // number of cores.
 func (o Options) ForEach(ctx context.Context, fragments []*pb.Fragment, f func(i int) error) error {
-	if slices.ContainsFunc(fragments, IsObject) {
+	if slices.ContainsFunc(fragments, o.isRemote) {
 		o.Threads = bucket.Requests
 	}
 	return o.each(ctx, len(fragments), f)

@@ -64,8 +64,8 @@ func (h Host) destination() []string {
 	return []string{h.Name}
 }
 
-// shortName returns a unique name for the host with this index in its list.
-func (h Host) shortName(index int) string {
+// ShortName returns a unique name for the host with this index in its list.
+func (h Host) ShortName(index int) string {
 	const maxBytes = 58 // a worker's name or zone has at most 63
 	if len(h.Name) <= maxBytes {
 		return h.Name

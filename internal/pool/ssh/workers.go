@@ -115,7 +115,7 @@ func keep(hosts []Host, run runFunc) *Workers {
 func (w *Workers) keepHost(index int, host Host, run runFunc) {
 	var failed failures
 	hasWorked := false
-	spec := worker{args: []string{"--name=" + host.shortName(index)}, serve: w.offer, ready: func() {
+	spec := worker{args: []string{"--name=" + host.ShortName(index)}, serve: w.offer, ready: func() {
 		hasWorked = true
 		w.setUnusable(index, nil)
 		w.isReady.Do(func() { close(w.ready) })

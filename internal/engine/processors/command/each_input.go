@@ -46,11 +46,18 @@ func (r *runs) runFile(ctx context.Context, part processor.Part) error {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(r.launch.visible) }() // the attempt's folder is removed later anyway
+	release := func() {}
+	defer func() { release() }()
 	return r.runItem(ctx, item{
 		bytes:  part.Bytes,
 		record: func() *processor.BadRecord { return format.NewBadRecord(part.Name, 0, []byte(part.Given), "") },
-		values: func() (placeholder.Values, error) {
-			path, err := r.pathOf(ctx, part)
+		values: func() (_ placeholder.Values, err error) {
+			var path string
+			if part.Borrow != nil {
+				path, release, err = part.Borrow(ctx)
+			} else {
+				path, err = r.pathOf(ctx, part)
+			}
 			return placeholder.Values{Whole: []string{path}, Paths: true}, err
 		},
 	})

@@ -1,0 +1,166 @@
+package main_test
+
+import (
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+)
+
+// standInSSH runs a host on this machine, where it sees neither the working directory nor the temporary files of
+// the command. The test and its hosts share $HOSTS. The login first runs the script $HOSTS/NAME/login.
+const standInSSH = `#!/bin/sh
+while [ $# -gt 2 ]; do shift; done
+export HOST=$1 PATH="$HOSTS/$1:$PATH" hidden="$PWD"
+cd /
+[ ! -f "$HOSTS/$1/login" ] || . "$HOSTS/$1/login"
+exec unshare --map-root-user --mount sh -c 'mount -t tmpfs none "$hidden" && mount -t tmpfs none "$TMPDIR" && TMPDIR=$HOSTS/tmp exec sh'
+`
+
+// hostsCache returns a cache folder that has the program already. The tests of package ssh copy it.
+var hostsCache = sync.OnceValues(func() (string, error) {
+	cache := filepath.Join(filepath.Dir(wordcount), "hosts-cache")
+	program, err := os.ReadFile(wordcount)
+	folder := fmt.Sprintf("%s/millrace/bin/%x", cache, sha256.Sum256(program))
+	return cache, errors.Join(err, os.MkdirAll(folder, 0o700), os.Link(wordcount, folder+"/millrace"))
+})
+
+// withStandIns returns a world whose ssh is standInSSH, and whose program has a Go function. $HOSTS is ../hosts.
+func withStandIns(t *testing.T, files map[string]string) *world {
+	if err := exec.Command("unshare", "--map-root-user", "--mount", "mount", "-t", "tmpfs", "none", os.TempDir()).Run(); err != nil {
+		t.Skipf("a folder can't be hidden with unshare: %v", err)
+	}
+	w := parallel(t, files)
+	cache, err := hostsCache()
+	if err != nil {
+		t.Fatal(err)
+	}
+	w.writeScript("../hosts/ssh", standInSSH)
+	hosts := w.path("../hosts")
+	w.program, w.env = wordcount, []string{"HOSTS=" + hosts, "PATH=" + hosts + ":" + os.Getenv("PATH"), "XDG_CACHE_HOME=" + cache, "HOST=here"}
+	return w
+}
+
+// writeScript writes a program. A fork of another test must not inherit the open file, or it couldn't run.
+func (w *world) writeScript(name, text string) {
+	syscall.ForkLock.RLock()
+	defer syscall.ForkLock.RUnlock()
+	w.write(name, text)
+	if err := os.Chmod(w.path(name), 0o755); err != nil {
+		w.Fatal(err)
+	}
+}
+
+// runScript runs a script in which `run` is `millrace run --quiet` with the given flags.
+func (w *world) runScript(flags, script string) outcome {
+	cmd := w.command()
+	cmd.Path, cmd.Args = "/bin/sh", []string{"sh", "-ec", `run() { "$0" run --quiet ` + flags + ` "$@"; }; ` + script, w.program}
+	return w.finish(cmd)
+}
+
+var hostsInput = map[string]string{
+	"in/a.csv": "id,kind\n1,x\n2,y\n", "in/sub/b c.csv": "id,kind\n3,x\n", "kinds.csv": "kind,name\nx,ex\ny,why\n",
+	"count.awk": "END { print FILENAME, NR }\n", "model/factor": "7", "helper.py": "factor = int(open('model/factor').read())\n",
+	"f.py": "import helper\ndef f(r):\n    return {'n': helper.factor // (r['id'] - 2)}\n",
+}
+
+func TestRunSSHIsLikePlainRun(t *testing.T) {
+	t.Parallel()
+	for name, script := range map[string]string{
+		"paths":  `run --command 'awk -f count.awk {}' in`,
+		"pipe":   `seq 200000 | run --command ./upper.sh --batch-bytes 500KB - | cksum`,
+		"names":  `mkdir out; echo old >out/old; run --command ./upper.sh in -o out --overwrite --output-name '{dir}/{stem}.txt'; grep -r . out | sort`,
+		"Go":     `run --function words --format lines in | sort`,
+		"Python": `run --python f.py:f --upload-file model --retries 0 --max-bad 1 --allow-bad --dead-letters out in; grep -c 'a.csv' out`,
+		"SQL": `run 'FROM input JOIN k USING (kind)' in --table k=kinds.csv -o out --append --partition-by name --output-format parquet
+			run "SELECT o.name, sum(id) FROM 'out/*/*.parquet' o JOIN 'kinds.csv' USING (kind) GROUP BY 1 ORDER BY 1" -o out/sum.csv; cat out/sum.csv`,
+		"incremental": `for n in 1 2; do echo $n >$n.log; run --incremental --store state --command cat '*.log' -o out; done; sort out/part*; rm -r state *.log`,
+	} {
+		t.Run(name, func(t *testing.T) {
+			if name == "SQL" {
+				needSQL(t)
+			} else if name == "Python" {
+				needTool(t, "python3", "Python")
+			}
+			w := withStandIns(t, hostsInput)
+			w.writeScript("upper.sh", "#!/bin/sh\ntr a-z A-Z\n")
+			plain := w.runScript("", script+"; rm -rf out")
+			if plain.status != 0 || plain.stdout == "" {
+				t.Fatalf("without --ssh: %+v", plain)
+			}
+			w.done(w.runScript("--ssh a", script), plain.stdout)
+		})
+	}
+}
+
+// Each run waits for the other, so each host has one. The second host logs in only after the first has begun.
+func TestRunSSHUsesALateHost(t *testing.T) {
+	w := withStandIns(t, map[string]string{"../hosts/b/login": `cat "$HOSTS/begun"`})
+	w.fifo("../hosts/begun")
+	w.fifo("../hosts/meet")
+	const script = `cd "$HOSTS"; echo "said on $HOST" >&2; echo $HOST {}; if [ $HOST = a ]; then : >begun; cat meet; else : >meet; fi`
+	w.done(w.run("run", "--ssh", "1/a,1/b", "--shell", "--command", script, ":::", "1", "2"), "a 1\nb 2\n", "said on a", "said on b")
+}
+
+// The only host with the program logs in after the others have failed.
+func TestRunSSHNamesHostsThatFail(t *testing.T) {
+	w := withStandIns(t, map[string]string{"in": "", "../hosts/down/login": "echo No route to host >&2; exit 255", "../hosts/b/login": `cat "$HOSTS/go"`})
+	w.writeScript("../hosts/b/tool", "#!/bin/sh\necho $HOST\n")
+	w.fifo("../hosts/go")
+	w.done(w.runScript("", `{ run --ssh a,b --command tool in 2>&1 >&3 | while read -r line; do
+		case $line in *"a can't run the job: the program"*) : >"$HOSTS/go"; esac; done; } 3>&1`), "b\n")
+	w.fails(w.run("run", "--ssh", "a,down", "--command", "tool", "in", "-o", "out/"), "down can't be used: No route", `"tool" is not on the PATH`)
+	w.fails(w.run("run", "--ssh", "down", "--command", "cat", "in", "-o", "out/"), "no host can be used", "No route")
+	if left := w.list("."); !slices.Equal(left, []string{"in"}) {
+		t.Errorf("failed jobs have left %v", left)
+	}
+	w.want(w.run("run", "--ssh", "a", "--follow", "--command", "cat", "in"), 2, "", "--ssh can't follow")
+	w.want(w.run("run", "--ssh=-oProxyCommand=x", "--command", "cat", "in"), 2, "", "begins with -")
+}
+
+// Host a finishes one file, and dies in the next one. Host b logs in then.
+func TestRunSSHSurvivesAHost(t *testing.T) {
+	w := withStandIns(t, map[string]string{
+		"in/1": "", "in/2": "", "../hosts/b/login": `cat "$HOSTS/go"`,
+		"../hosts/a/login": `mkdir "$HOSTS/once" || exit; export SUPERVISOR=$$`,
+	})
+	w.fifo("../hosts/go")
+	const script = `if [ $HOST{/} = a2 ]; then : >"$HOSTS/go"; kill -9 $SUPERVISOR $PPID; fi; echo $HOST`
+	w.done(w.run("run", "--ssh", "1/a,1/b", "--shell", "--command", script, "in", "-o", "out", "--output-name", "{name}"), "", "a is lost")
+	if got := w.written("out"); !slices.Equal(got, []string{"a\n", "b\n"}) {
+		t.Errorf("the files are from %q", got)
+	}
+}
+
+// The first run finishes one file on host a. The second does the rest on host b.
+func TestRunSSHContinues(t *testing.T) {
+	t.Parallel()
+	for _, flag := range []string{"--store=state", "--save-after=1ns"} {
+		t.Run(flag, func(t *testing.T) {
+			w := withStandIns(t, map[string]string{"in/1": "", "in/2": ""})
+			args := []string{"run", flag, "--retries=0", "--shell", "--command", "[ $HOST{/} != a2 ] && echo $HOST", "in", "-o", "out", "--output-name", "{name}"}
+			first := w.run(append(args, "--ssh=1/a")...)
+			w.fails(first, "exited with status 1")
+			if saved := regexp.MustCompile(`run --continue \w+`).FindString(first.stderr); saved != "" {
+				args = strings.Fields(saved)
+			}
+			w.done(w.run(append(args, "--ssh=b")...), "", "continuing an earlier run")
+			if got := w.written("out"); !slices.Equal(got, []string{"a\n", "b\n"}) {
+				t.Errorf("the files are from %q", got)
+			}
+		})
+	}
+}
+
+func TestRunSSHTellsOfFilesThatStayOnAHost(t *testing.T) {
+	w := withStandIns(t, map[string]string{"in": "x"})
+	w.done(w.run("run", "--ssh", "a", "--command", "cp {} {}.copy", "in"), "", `a: a program has written "in.copy"`, "millrace-kept-")
+}

@@ -1,0 +1,78 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
+	"github.com/millrace/millrace/internal/pool/ssh"
+	"github.com/millrace/millrace/internal/runner"
+	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/server"
+)
+
+// hostLabel tells `millrace worker` on a host that it works for `run --ssh`, and not for a cluster.
+const hostLabel = "millrace-run"
+
+// useHosts applies --ssh. The flags for resources then describe each host. A dry run needs no hosts.
+func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
+	if o.hosts == "" || o.dryRun {
+		return nil
+	}
+	if spec.GetFollow() != nil {
+		return usage("--ssh can't follow a stream, which runs on one machine: leave out --ssh, or use millrace up ssh and millrace submit")
+	}
+	if o.Hosts, err = ssh.ParseHosts(o.hosts); err != nil {
+		return usage("--ssh: %w", err)
+	}
+	o.HostArgs = []string{"--label=" + hostLabel + "=yes"}
+	if o.Slots > 0 {
+		o.HostArgs = append(o.HostArgs, fmt.Sprint("--slots=", o.Slots))
+	}
+	if o.MemoryBytes > 0 {
+		o.HostArgs = append(o.HostArgs, fmt.Sprint("--max-memory=", max(o.MemoryBytes, minWorkerMemory)))
+	}
+	if o.gpuDevices != "" {
+		o.HostArgs = append(o.HostArgs, "--gpu-devices="+o.gpuDevices)
+	}
+	return nil
+}
+
+// runHost is runChild for a host of `run --ssh`. It never drains, because the other hosts repeat its batches.
+func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) error {
+	gpus, err := gpu.Find(c.GPUDevices)
+	if err == nil {
+		err = c.Supervisor.Started(s)
+	}
+	if err != nil {
+		return failed(err)
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	go func() {
+		select {
+		case <-c.Supervisor.Drain:
+		case <-c.Supervisor.Stop:
+		case <-ctx.Done():
+		}
+		stop()
+	}()
+	dial := func(string) (agent.Conn, error) {
+		return grpc.NewClient("passthrough:///origin", grpc.WithContextDialer(c.Tunnel),
+			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(api.MaxMessageBytes)))
+	}
+	err = runner.RunHost(ctx, agent.Config{
+		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
+		Version: c.Version, Functions: c.Functions, Supervisor: c.Supervisor, Logger: c.Logger,
+	})
+	if ctx.Err() != nil { // an error makes the origin give up this worker's batches at once
+		return failed(errors.New("its worker was stopped"))
+	}
+	return failed(err)
+}

@@ -1,0 +1,43 @@
+package roots
+
+import (
+	"context"
+	"io"
+
+	"github.com/millrace/millrace/internal/bucket"
+)
+
+// Origin is the user's machine, as a host of `run --ssh` sees it. All local paths of a job name files there.
+// They are read like objects: the key is the path, and the size and the time are the version.
+type Origin interface {
+	// Stat and Read are as in bucket.Bucket, but the length is never negative.
+	Stat(ctx context.Context, path string) (bucket.Object, error)
+	Read(ctx context.Context, file bucket.Object, offset, length int64) (io.ReadCloser, error)
+	// Borrow copies a file for a program. The path is the user's spelling if that is relative. The caller
+	// calls release, also after an error.
+	Borrow(ctx context.Context, file bucket.Object, spelling string) (path string, release func(), err error)
+	// Stage creates a file in a staging folder. The file is durable when Close succeeds.
+	Stage(ctx context.Context, file Staged) (io.WriteCloser, error)
+}
+
+// Staged names a file in a job's staging folder.
+type Staged struct {
+	Folder string // the output folder
+	Job    string // the job's ID and retry number
+	Marker string // of the staging folder
+	Name   string
+}
+
+// OfHost returns the Roots of a host. Like nil Roots, they allow everything.
+func OfHost(origin Origin) *Roots { return &Roots{all: true, origin: origin} }
+
+// Origin returns nil unless r is a host's.
+func (r *Roots) Origin() Origin {
+	if r == nil {
+		return nil
+	}
+	return r.origin
+}
+
+// unconfined reports whether the process runs only its own user's jobs.
+func (r *Roots) unconfined() bool { return r == nil || r.origin != nil }

@@ -1,0 +1,192 @@
+package origin
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/internal/bucket"
+	rpc "github.com/millrace/millrace/internal/originv1"
+)
+
+// mirror is a host's folder for copies of the origin's files. Each has the origin's absolute path below it, and
+// programs run in the copy of the working directory. So relative paths mean the same on both machines.
+type mirror struct {
+	root   string
+	keepAs string // where the folder goes if programs have written files in it
+
+	mu        sync.Mutex
+	copies    map[string]*copied // those in use, by their path on the origin
+	written   bool               // the user knows that programs write files here
+	nextCheck time.Time
+}
+
+// copied is a copy that programs use, or wait for.
+type copied struct {
+	users    int
+	fetching sync.Mutex
+	version  *rpc.File // as the host's file system has stored it; nil until the copy is complete
+}
+
+func newMirror(temp string) mirror {
+	keepAs := filepath.Join(filepath.Dir(temp), "millrace-kept-"+strings.ToLower(rand.Text()[:10]))
+	return mirror{root: filepath.Join(temp, "files"), keepAs: keepAs, copies: map[string]*copied{}}
+}
+
+// Path returns the host's path for an absolute path of the origin.
+func (m *mirror) Path(path string) string { return filepath.Join(m.root, path) }
+
+// FetchPrograms makes the working directory, and copies the programs' files for good.
+func (c *Client) FetchPrograms(ctx context.Context) error {
+	if err := os.MkdirAll(c.Path(c.Setup.GetWorkDir()), 0o700); err != nil {
+		return err
+	}
+	fetches, ctx := errgroup.WithContext(ctx)
+	fetches.SetLimit(bucket.Requests)
+	for _, file := range c.Setup.GetPrograms() {
+		fetches.Go(func() error { return c.hold(ctx, file) })
+	}
+	return fetches.Wait()
+}
+
+// Borrow implements roots.Origin.
+func (c *Client) Borrow(ctx context.Context, file bucket.Object, spelling string) (string, func(), error) {
+	path := c.Path(file.Key)
+	if !filepath.IsAbs(spelling) && filepath.Join(c.Path(c.Setup.GetWorkDir()), spelling) == path {
+		path = spelling
+	}
+	return path, func() { c.release(file.Key) }, c.hold(ctx, fileOf(file))
+}
+
+// hold adds a user to a file's copy, also if it fails to make that.
+func (c *Client) hold(ctx context.Context, file *rpc.File) (err error) {
+	c.mu.Lock()
+	held := cmp.Or(c.copies[file.GetPath()], &copied{})
+	c.copies[file.GetPath()] = held
+	held.users++
+	c.mu.Unlock()
+	held.fetching.Lock()
+	defer held.fetching.Unlock()
+	if held.version == nil {
+		held.version, err = c.fetch(ctx, file)
+	}
+	return err
+}
+
+// fetch copies a file with its time, and describes the copy.
+func (c *Client) fetch(ctx context.Context, file *rpc.File) (*rpc.File, error) {
+	from, err := c.read(ctx, file, 0, file.GetSizeBytes())
+	if err != nil {
+		return nil, err
+	}
+	defer from.Close()
+	path := c.Path(file.GetPath())
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return nil, err
+	}
+	to, err := os.Create(path)
+	if err != nil {
+		return nil, err
+	}
+	_, err = io.Copy(to, from)
+	if err = cmp.Or(err, to.Close(), os.Chtimes(path, time.Time{}, time.Unix(0, file.GetModifiedUnixNanos()))); err == nil && from.executable {
+		syscall.ForkLock.RLock() // a child that was forked during the copy has the file open until its exec
+		err = os.Chmod(path, 0o755)
+		syscall.ForkLock.RUnlock()
+	}
+	if err != nil {
+		return nil, cmp.Or(err, os.Remove(path))
+	}
+	return versionOf(path), nil
+}
+
+// versionOf returns nil for a missing file.
+func versionOf(path string) *rpc.File {
+	info, err := os.Stat(path)
+	if err != nil {
+		return nil
+	}
+	return Describe(path, info)
+}
+
+// release removes a copy after its last user, unless a program has changed it.
+func (m *mirror) release(path string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	held := m.copies[path]
+	if held.users--; held.users > 0 {
+		return
+	}
+	if delete(m.copies, path); sameVersion(versionOf(m.Path(path)), held.version) {
+		_ = os.Remove(m.Path(path)) // the whole folder is removed later anyway
+	}
+}
+
+// findWritten returns the origin's path for a file that a program has made or changed, or "".
+func (m *mirror) findWritten() (found string) {
+	_ = filepath.WalkDir(m.root, func(path string, entry fs.DirEntry, err error) error {
+		switch {
+		case err != nil: // a program has removed it
+		case entry.IsDir() && entry.Name() == "__pycache__":
+			return fs.SkipDir
+		case !entry.IsDir():
+			original := strings.TrimPrefix(path, m.root)
+			if held := m.copies[original]; held == nil || held.differsFrom(path) {
+				found = original
+				return fs.SkipAll
+			}
+		}
+		return nil
+	})
+	return found
+}
+
+// differsFrom reports whether a complete copy has changed.
+func (c *copied) differsFrom(path string) bool {
+	if !c.fetching.TryLock() {
+		return false
+	}
+	defer c.fetching.Unlock()
+	return c.version != nil && !sameVersion(versionOf(path), c.version)
+}
+
+// checkShare is the inverse of the share of time that CheckWritten may take.
+const checkShare = 20
+
+// CheckWritten tells the user once that programs write files here. The user would otherwise expect them on the
+// origin. Call it after each batch.
+func (c *Client) CheckWritten(ctx context.Context) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	began := time.Now()
+	if c.written || began.Before(c.nextCheck) {
+		return
+	}
+	path := c.findWritten()
+	if c.written, c.nextCheck = path != "", began.Add(checkShare*time.Since(began)); c.written {
+		name, _ := filepath.Rel(c.Setup.GetWorkDir(), path) // both are absolute
+		c.Note(ctx, fmt.Sprintf("a program has written %q. Such files don't come back, and stay on that host in %s: "+
+			"write to standard output instead, with -o FOLDER --output-name PATTERN", name, filepath.Join(c.keepAs, c.Setup.GetWorkDir())))
+	}
+}
+
+// KeepWritten moves the folder out of the temporary one if programs have left files in it.
+func (m *mirror) KeepWritten() error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.findWritten() == "" {
+		return nil
+	}
+	return os.Rename(m.root, m.keepAs)
+}

@@ -1,0 +1,151 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	rpc "github.com/millrace/millrace/internal/originv1"
+	"github.com/millrace/millrace/internal/pool/ssh"
+)
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// content needs several chunks.
+var content = strings.Repeat("0123456789", chunkBytes/4)
+
+// connect returns a host of a job that reads *.txt in a new folder.
+func connect(t *testing.T) (c *Client, conn *grpc.ClientConn, dir string) {
+	dir = t.TempDir()
+	for _, name := range []string{"a.txt", ".hidden.txt", "secret"} {
+		must(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
+	}
+	scope, err := source.ScopeOf(&pb.Source{Folder: dir, Files: []string{"*.txt"}})
+	must(t, err)
+	coord, err := coordinator.New(coordinator.Config{})
+	must(t, err)
+	go coord.Run(t.Context()) //nolint:errcheck // it ends with the test
+	s := newServer(Config{
+		Hosts: []ssh.Host{{Name: "bufconn"}}, Setup: &rpc.GetSetupResponse{WorkDir: dir}, Inputs: func() []*source.Scope { return []*source.Scope{scope} },
+	}, coord, nil)
+	listener := bufconn.Listen(1 << 20)
+	go s.grpc.Serve(listener) //nolint:errcheck // it ends with the test
+	conn, err = grpc.NewClient("passthrough:///origin", grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
+	must(t, err)
+	t.Cleanup(func() { conn.Close(); s.grpc.Stop() })
+	c, err = Connect(t.Context(), conn, t.TempDir())
+	must(t, err)
+	return c, conn, dir
+}
+
+func TestHostReadsOnlyTheJobsFiles(t *testing.T) {
+	c, _, dir := connect(t)
+	read := func(file bucket.Object) ([]byte, error) {
+		from, err := c.Read(t.Context(), file, 3, file.Size)
+		must(t, err)
+		defer from.Close()
+		return io.ReadAll(from)
+	}
+	file, err := c.Stat(t.Context(), dir+"/a.txt")
+	must(t, err)
+	if got, err := read(file); err != nil || string(got) != content[3:] {
+		t.Errorf("read %d bytes: %v", len(got), err)
+	}
+	must(t, os.Truncate(file.Key, 5))
+	if _, err := read(file); !errors.Is(err, bucket.ErrChanged) {
+		t.Errorf("a changed file: %v", err)
+	}
+	for _, name := range []string{"secret", ".hidden.txt", "a.txt/../secret", "missing"} {
+		_, unseen := c.Stat(t.Context(), dir+"/"+name)
+		if _, err := read(bucket.Object{Key: dir + "/" + name}); !errors.Is(err, bucket.ErrRefused) || !errors.Is(unseen, bucket.ErrRefused) {
+			t.Errorf("%s: %v, %v", name, err, unseen)
+		}
+	}
+}
+
+func TestHostWritesOnlyIntoStaging(t *testing.T) {
+	c, _, dir := connect(t)
+	job := &pb.JobContext{JobId: "j-1", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: dir}}}}
+	marker, err := sink.In(nil, job).Mark(t.Context())
+	must(t, err)
+	stage := func(job, marker, name string) error {
+		to, err := c.Stage(t.Context(), roots.Staged{Folder: dir, Job: job, Marker: marker, Name: name})
+		must(t, err)
+		_, err = io.WriteString(to, content)
+		return errors.Join(err, to.Close())
+	}
+	must(t, stage("j-1", marker, "ab-1-2"))
+	if got, err := os.ReadFile(dir + "/_millrace-j-1/ab-1-2"); string(got) != content {
+		t.Errorf("staged %d bytes: %v", len(got), err)
+	}
+	for _, bad := range [][3]string{{"j-1", "", "ab-1-2"}, {"j-1", marker, "../secret"}, {"j-1", marker, "undo"}, {"x/../_millrace-j-1", marker, "ab-1-2"}} {
+		if err := stage(bad[0], bad[1], bad[2]); !errors.Is(err, bucket.ErrRefused) {
+			t.Errorf("%q: %v", bad, err)
+		}
+	}
+}
+
+func TestHostCantMakeTheOriginWork(t *testing.T) {
+	_, conn, _ := connect(t)
+	if _, err := pb.NewJobServiceClient(conn).SubmitJob(t.Context(), &pb.SubmitJobRequest{}); status.Code(err) != codes.Unimplemented {
+		t.Errorf("submit: %v", err)
+	}
+	for _, request := range []*pb.SessionRequest{
+		{Attach: &pb.Attach{Worker: "embedded"}},
+		{Attach: &pb.Attach{Worker: "bufconn"}, Outcomes: []*pb.Outcome{{Plan: &pb.Plan{}}}},
+	} {
+		session, err := pb.NewWorkerServiceClient(conn).Session(t.Context())
+		must(t, err)
+		must(t, session.Send(request))
+		if _, err := session.Recv(); status.Code(err) != codes.PermissionDenied {
+			t.Errorf("%v: %v", request, err)
+		}
+	}
+}
+
+func TestCopyLastsWhileItIsUsedOrChanged(t *testing.T) {
+	c, _, dir := connect(t)
+	file, err := c.Stat(t.Context(), dir+"/a.txt")
+	must(t, err)
+	borrow := func() func() {
+		_, release, err := c.Borrow(t.Context(), file, "a.txt")
+		must(t, err)
+		return release
+	}
+	first, second := borrow(), borrow()
+	if first(); versionOf(c.Path(file.Key)) == nil || c.findWritten() != "" {
+		t.Error("a copy in use is gone, or counts as written")
+	}
+	if second(); versionOf(c.Path(file.Key)) != nil {
+		t.Error("an unused copy stays")
+	}
+	release := borrow()
+	must(t, os.Truncate(c.Path(file.Key), 5))
+	release()
+	if must(t, c.KeepWritten()); versionOf(filepath.Join(c.keepAs, file.Key)).GetSizeBytes() != 5 {
+		t.Error("a program's change is lost")
+	}
+}

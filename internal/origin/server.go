@@ -1,0 +1,198 @@
+// Package origin connects the hosts of `run --ssh` with the origin: the user's machine, which has the job's files.
+// It decides what a host may read and write there, and where a host keeps its copies. The origin's own worker plans
+// and commits as in any local run, and package ssh starts the hosts.
+//
+// [Server] is the origin's end, and [Client] is a host's.
+package origin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"sync"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/gossip"
+	rpc "github.com/millrace/millrace/internal/originv1"
+	"github.com/millrace/millrace/internal/pool/ssh"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/remote"
+)
+
+// Config describes a job's hosts, and what they get.
+type Config struct {
+	// Hosts, Args and Logger are as in ssh.Config.
+	Hosts  []ssh.Host
+	Args   []string
+	Logger *slog.Logger
+	// Setup has the settings that all hosts share.
+	Setup *rpc.GetSetupResponse
+	// Inputs returns the files of the job's source and tables. A host can read only these and Setup.Programs.
+	Inputs func() []*source.Scope
+	// Output gets the standard error of programs. It may be nil.
+	Output func(*pb.LogEntry)
+	// Notef and Hintf tell the user about a host. A hint reports no problem.
+	Notef, Hintf func(format string, args ...any)
+	// GiveUp is called when no host can be used. It may be called again.
+	GiveUp func(error)
+}
+
+// Server serves the hosts. It offers no call that submits a job, because such a job could name any file.
+type Server struct {
+	rpc.UnimplementedOriginServiceServer
+	config      Config
+	coordinator *coordinator.Coordinator
+	programs    map[string]bool // by path
+	grpc        *grpc.Server
+	workers     *ssh.Workers
+	serving     sync.WaitGroup
+
+	mu    sync.Mutex // guards the changing fields of hosts
+	hosts []*host
+}
+
+// host is what the origin knows about a host.
+type host struct {
+	ssh.Host
+	worker string // its worker's name
+
+	incarnation uint64 // of the worker that has attached last; 0 before the first
+	fault       error  // why it was last seen failing
+	unable      bool   // the user knows that it can't run the job
+}
+
+// Start starts the hosts' workers in the background, for a running coordinator. The caller must call Close.
+func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *Server, err error) {
+	s := newServer(config, c, objects)
+	for _, h := range s.hosts { // a batch that the first hosts can't run waits for the others
+		s.observe(h, gossip.Alive)
+	}
+	if s.workers, err = ssh.Start(ssh.Config{Hosts: config.Hosts, Args: config.Args, Report: s.changed, Logger: config.Logger}); err != nil {
+		return nil, err
+	}
+	s.serving.Go(func() {
+		if err := s.grpc.Serve(s.workers); err != nil && !errors.Is(err, net.ErrClosed) {
+			config.GiveUp(err)
+		}
+	})
+	return s, nil
+}
+
+func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *Server {
+	s := &Server{config: config, coordinator: c, programs: map[string]bool{}}
+	for i, h := range config.Hosts {
+		s.hosts = append(s.hosts, &host{Host: h, worker: h.ShortName(i)})
+	}
+	for _, file := range config.Setup.GetPrograms() {
+		s.programs[file.GetPath()] = true
+	}
+	s.grpc = grpc.NewServer(grpc.MaxRecvMsgSize(api.MaxMessageBytes), grpc.MaxConcurrentStreams(maxCalls), grpc.WaitForHandlers(true))
+	rpc.RegisterOriginServiceServer(s.grpc, s)
+	pb.RegisterWorkerServiceServer(s.grpc, c.HostService(s.checkRequest))
+	remote.Register(s.grpc, objects, func(context.Context, remote.Op, string, *pb.LeaseProof) error { return nil }) // it has only this job
+	return s
+}
+
+// maxCalls limits the open calls of a connection. It allows a few for each of a worker's slots.
+const maxCalls = 1 << 15
+
+// Close stops the workers, and names the hosts that have never answered. No file is staged afterwards.
+func (s *Server) Close() {
+	s.workers.Close()
+	s.serving.Wait()
+	s.grpc.Stop()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	someWorked := slices.ContainsFunc(s.hosts, func(h *host) bool { return h.incarnation != 0 })
+	for _, h := range s.hosts {
+		if someWorked && h.incarnation == 0 && h.fault == nil {
+			s.config.Hintf("%s was not ready before the job ended", h.Name)
+		}
+	}
+}
+
+func (s *Server) hostNamed(name string) *host {
+	return s.hosts[slices.IndexFunc(s.hosts, func(h *host) bool { return h.Name == name })]
+}
+
+// caller returns the host of a call. Package ssh, and not the host, sets a connection's address.
+func (s *Server) caller(ctx context.Context) *host {
+	p, _ := peer.FromContext(ctx)
+	return s.hostNamed(p.Addr.String())
+}
+
+// observe gives the coordinator the news that gossip brings in a cluster.
+func (s *Server) observe(h *host, opinion gossip.Opinion) {
+	s.coordinator.Observe(gossip.Member{Name: h.worker, Role: gossip.Worker, Incarnation: h.incarnation, Opinion: opinion})
+}
+
+// changed takes a host's new state. The batches of a lost host run elsewhere at once.
+func (s *Server) changed(status ssh.Status) {
+	if status.State == ssh.Copying {
+		s.config.Hintf("%s", status)
+	}
+	if status.Err == nil {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	h := s.hostNamed(status.Host.Name)
+	if h.incarnation == 0 { // its worker may have connected, and then found that it lacks a GPU
+		status.State = ssh.Failed
+	}
+	if h.fault == nil || status.State == ssh.Lost {
+		s.config.Notef("%s", status)
+	}
+	h.fault = status.Err
+	s.observe(h, gossip.Left)
+	if !slices.ContainsFunc(s.hosts, func(h *host) bool { return h.fault == nil || h.incarnation != 0 }) {
+		s.config.GiveUp(fmt.Errorf("no host can be used (%s: %w)", h.Name, h.fault))
+	}
+}
+
+// checkRequest keeps a host to its own name, and tells the user if it can't run the job.
+func (s *Server) checkRequest(ctx context.Context, request *pb.SessionRequest) error {
+	h := s.caller(ctx)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if attach := request.GetAttach(); attach != nil {
+		if attach.GetWorker() != h.worker {
+			return api.Errorf(api.Forbidden, "the host %s may not take another name", h.Name)
+		}
+		h.incarnation = attach.GetIncarnation()
+	}
+	for _, o := range request.GetOutcomes() {
+		if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_UNABLE && !h.unable {
+			h.unable = true
+			s.config.Notef("%s can't run the job: %s", h.Name, o.GetFailure().GetMessage())
+		}
+	}
+	return nil
+}
+
+// GetSetup implements OriginService.
+func (s *Server) GetSetup(ctx context.Context, _ *rpc.GetSetupRequest) (*rpc.GetSetupResponse, error) {
+	setup := proto.CloneOf(s.config.Setup)
+	setup.AddSlots = setup.AddSlots && s.caller(ctx).Slots == 0
+	return setup, nil
+}
+
+// Tell implements OriginService.
+func (s *Server) Tell(ctx context.Context, r *rpc.TellRequest) (*rpc.TellResponse, error) {
+	if r.GetOutput() == nil {
+		s.config.Notef("%s: %s", s.caller(ctx).Name, r.GetNote())
+	} else if s.config.Output != nil {
+		s.config.Output(r.GetOutput())
+	}
+	return &rpc.TellResponse{}, nil
+}

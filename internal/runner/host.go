@@ -1,0 +1,84 @@
+package runner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/origin"
+	"github.com/millrace/millrace/worker/agent"
+)
+
+// RunHost runs the batches of another machine's Run until ctx ends. The config has the worker's name, resources and
+// connection. RunHost changes the working directory and the environment of the process.
+func RunHost(ctx context.Context, config agent.Config) error {
+	conn, err := config.Dial("")
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return temp.With(func(folder string) error {
+		if config.TempDir, err = filepath.Abs(folder); err != nil {
+			return err
+		}
+		client, err := origin.Connect(ctx, conn, config.TempDir)
+		if err != nil {
+			return err
+		}
+		if err := checkNeeds(client.Setup.GetSpec(), len(config.GPUs)); err != nil {
+			return err
+		}
+		if err := enterWorkDir(ctx, client); err != nil {
+			return fmt.Errorf("copy the program's files: %w", err)
+		}
+		worker, err := agent.New(hostConfig(ctx, config, client))
+		if err != nil {
+			return err
+		}
+		return errors.Join(worker.Run(ctx), client.KeepWritten())
+	})
+}
+
+// enterWorkDir makes programs find their files as they would on the origin.
+func enterWorkDir(ctx context.Context, client *origin.Client) error {
+	if err := client.FetchPrograms(ctx); err != nil {
+		return err
+	}
+	if folders := slices.Clone(client.Setup.GetPythonPath()); len(folders) > 0 {
+		for i := range folders {
+			folders[i] = client.Path(folders[i])
+		}
+		if err := os.Setenv("PYTHONPATH", strings.Join(append(folders, filepath.SplitList(os.Getenv("PYTHONPATH"))...), ":")); err != nil {
+			return err
+		}
+	}
+	workDir := client.Path(client.Setup.GetWorkDir())
+	return errors.Join(os.Chdir(workDir), os.Setenv("PWD", workDir))
+}
+
+// hostConfig makes a host's worker like that of a local run, except that its files are the origin's.
+func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agent.Config {
+	setup, spec := client.Setup, client.Setup.GetSpec()
+	local := Local{Slots: c.Slots, AddSlots: setup.GetAddSlots(), GPUs: c.GPUs}
+	slots, _ := slotsForConcurrency(spec, local)
+	c.Slots, c.Cores = max(slots, slotsForNeeds(spec, local)), c.Slots
+	c.Alone, c.AllowCommands, c.Roots, c.Labels = true, command.Allowed{command.Any}, roots.OfHost(client), spec.GetLabels()
+	c.Modules, c.ReadsEdited = modulesOf(spec), setup.GetReadsEdited()
+	c.ProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
+	if slices.ContainsFunc(api.Stages(spec), runsUsersCode) {
+		c.AfterAttempt = func() { client.CheckWritten(ctx) }
+	}
+	if setup.GetIncrement() != "" {
+		c.Increment = &agent.Increment{Name: setup.GetIncrement(), Sink: setup.GetIncrementSink()}
+	}
+	return c
+}

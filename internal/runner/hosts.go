@@ -1,0 +1,119 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/origin"
+	rpc "github.com/millrace/millrace/internal/originv1"
+)
+
+// runOnHosts is runWith for a job whose batches run on Local.Hosts. The loss of all hosts stops the job like an
+// interruption, so a later run can continue it.
+func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Config) error {
+	setup, err := hostSetup(r.spec, local)
+	if err != nil {
+		return err
+	}
+	r.noteUnsentValues(setup)
+	running, giveUp := context.WithCancelCause(ctx)
+	defer giveUp(nil)
+	config.Origin = &origin.Config{
+		Hosts: local.Hosts, Args: local.HostArgs, Logger: local.Logger, Setup: setup, Output: config.ProgramOutput,
+		Inputs: sync.OnceValue(func() []*source.Scope { return inputScopes(ctx, r.spec) }),
+		Notef:  r.notef, Hintf: r.hintf, GiveUp: giveUp,
+	}
+	if err = r.runWith(running, local, config); ctx.Err() == nil {
+		return orInterrupted(running, err)
+	}
+	return err
+}
+
+// noteUnsentValues warns of a list after ::: that looks like the names of files which the hosts won't get.
+func (r *run) noteUnsentValues(setup *rpc.GetSetupResponse) {
+	for _, list := range r.spec.GetSource().GetLists() {
+		value := cmp.Or(list.GetValues()...)
+		isSent := func(f *rpc.File) bool { return f.GetPath() == filepath.Join(setup.GetWorkDir(), value) }
+		if !filepath.IsAbs(value) && fileVersion(value) != "" && !slices.ContainsFunc(setup.GetPrograms(), isSent) {
+			r.notef("the hosts don't get the file %s, because a value after ::: is only text: leave out :::, or use --upload-file", value)
+		}
+	}
+}
+
+// inputScopes returns the files that a job's source and tables name. It lists no folder.
+func inputScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Scope) {
+	limits := duckdb.DefaultLimits
+	limits.Exceeded = nil // the planner has parsed the same queries
+	for _, t := range append(catalog.Tables(duckdb.WithLimits(ctx, limits), spec), &pb.Table{Source: spec.GetSource()}) {
+		if scope, err := source.ScopeOf(t.GetSource()); err == nil { // otherwise planning has failed
+			scopes = append(scopes, scope)
+		}
+	}
+	return scopes
+}
+
+// hostSetup returns the settings of a job's hosts.
+func hostSetup(spec *pb.JobSpec, local Local) (*rpc.GetSetupResponse, error) {
+	workDir, err := os.Getwd()
+	if err != nil {
+		return nil, fmt.Errorf("find the working directory: %w", err)
+	}
+	hosts := uint32(len(local.Hosts))
+	share := &pb.Limits{Concurrency: (spec.GetLimits().GetConcurrency() + hosts - 1) / hosts}
+	setup := &rpc.GetSetupResponse{
+		Spec: &pb.JobSpec{Stages: spec.GetStages(), Labels: spec.GetLabels(), Limits: share}, AddSlots: local.AddSlots, WorkDir: workDir,
+	}
+	var paths []string
+	for _, path := range local.Files {
+		if err := eachFile(path, func(file string) error { paths = append(paths, file); return nil }); err != nil {
+			return nil, invalid("--upload-file: %v", err)
+		}
+	}
+	folders := filepath.SplitList(os.Getenv("PYTHONPATH"))
+	for _, stage := range api.Stages(spec) {
+		if path, _, ok := api.SplitPython(stage.GetPython()); ok && filepath.IsAbs(path) {
+			folders = append(folders, filepath.Dir(path))
+		}
+		paths = append(paths, namedFiles(stage, folders)...)
+	}
+	for _, folder := range folders {
+		setup.PythonPath = append(setup.PythonPath, absolute(workDir, folder))
+	}
+	for _, path := range paths {
+		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
+			setup.Programs = append(setup.Programs, origin.Describe(filepath.Clean(absolute(workDir, path)), info))
+		}
+	}
+	return setup, nil
+}
+
+// namedFiles returns the paths that a stage's program may need: a Python function's file or the words of a command,
+// and the modules that these import from the given folders or their own. A command's absolute paths are the host's.
+func namedFiles(stage *pb.Stage, folders []string) []string {
+	words := commandWords(stage)
+	for _, word := range words {
+		if _, value, ok := strings.Cut(word, "="); ok { // as in --config=app.toml
+			words = append(words, value)
+		}
+	}
+	paths := slices.DeleteFunc(append(interpreted(words, []string{"."}), words...), filepath.IsAbs)
+	if path, _, ok := api.SplitPython(stage.GetPython()); ok {
+		paths = []string{path}
+	}
+	for _, path := range paths {
+		paths = append(paths, localImports(path, append(folders, ".")...)...)
+	}
+	return paths
+}

@@ -123,6 +123,9 @@ func (s *state) listIsDue(now time.Time) bool {
 
 // listed records the launcher's list. It adopts the allocations of an earlier process.
 func (s *state) listed(now time.Time, list []Allocation) {
+	if s.listedAt.IsZero() && slices.ContainsFunc(list, func(a Allocation) bool { return a.State == Pending }) {
+		s.unanswered(now) // the coordinator may have restarted together with the pool
+	}
 	s.listedAt = now
 	unknown := make(map[string]Allocation, len(list))
 	for _, a := range list {

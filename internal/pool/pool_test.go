@@ -266,7 +266,9 @@ func TestANewProcessAdoptsTheWorkers(t *testing.T) {
 		w.run(Config{Max: 8})
 		w.after(time.Minute, 4)
 		w.shows("the queue is down")
-		w.listErr, w.wanted = nil, 5
+		w.listErr, w.wanted = nil, 1
+		w.after(retryAfter, 4)
+		w.wanted = 5
 		w.after(time.Minute, 5)
 		w.equal("stopped", len(w.cancelled)+len(w.drained), 0)
 	})

@@ -224,3 +224,13 @@ func TestACoordinatorMayDescribeAnother(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestOnlyOperatorsReportPools(t *testing.T) {
+	s, dir := startSecured(t, func(*Config) {})
+	for name, conn := range dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "w1": identity.Worker, "olga": identity.Operator}) {
+		_, err := api.NewClient(conn).ReportPool(testContext(t), &pb.ReportPoolRequest{Pool: &pb.Pool{Name: "p", Max: 1}})
+		if (err == nil) != (name == "olga") {
+			t.Errorf("%s reports a pool: %v", name, err)
+		}
+	}
+}

@@ -118,7 +118,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 		target, err := api.ParseUntil(s, time.Now())
 		o.Request = append(o.Request, api.FinishBy(target))
 		return err
-	}), "finish-by", "", "the target for autoscaling (workers --wanted): 07:00 local time, 2h, or 2030-12-31T07:00 (default 10m)")
+	}), "finish-by", "", "want only enough workers to finish by then: 07:00 local time, 2h, or 2030-12-31T07:00")
 	return o
 }
 

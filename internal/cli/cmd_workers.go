@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -24,21 +25,47 @@ a worker is dead, its batches are reassigned immediately.
   quarantined  failed all its batches, and now gets one at a time
   suspected    may be dead, and gets no new batches
   away         is disconnected; its batches and outputs wait for its return
-  unattached   is known to gossip, but never connected to this coordinator`,
+  unattached   is known to gossip, but never connected to this coordinator
+
+A second table lists the pools of millrace up, and why their workers wait.`,
 		Example: "  millrace workers\n  millrace workers --json |\n    jq -r '.workers[] | select(.state != \"WORKER_STATE_READY\").name'",
 		Args:    cobra.NoArgs,
 	}
-	wanted := cmd.Flags().Bool("wanted", false, "print only the number of workers needed to finish all jobs on time")
+	kind, flags := &pb.WorkerKind{}, cmd.Flags()
+	wanted := flags.Bool("wanted", false, "print only the number of workers that the jobs could use now")
+	flags.StringToStringVarP(&kind.Labels, "label", "l", nil, "with --wanted: count workers that have this label, `name=value` (repeatable)")
+	cmd.Flag("label").DefValue = ""
+	flags.Uint32Var(&kind.Slots, "slots", 0, "with --wanted: a new worker has `n` slots (default: like the latest worker)")
 	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
-		workers, err := conn.Fleet(ctx)
-		if err != nil {
+		if !*wanted && (flags.Changed("label") || flags.Changed("slots")) {
+			return usage("--label and --slots describe the workers that --wanted counts; add --wanted")
+		}
+		fleet, err := conn.FleetFor(ctx, kind)
+		switch {
+		case err != nil:
 			return conn.callError(ctx, err)
+		case a.json:
+			return a.printJSON(fleet)
+		case *wanted:
+			return a.print("%d\n", fleet.GetWantedWorkers())
 		}
-		if *wanted && !a.json {
-			return a.print("%d\n", workers.GetWantedWorkers())
-		}
-		return a.printWorkers(workers)
+		return cmp.Or(a.printWorkers(fleet), a.printPools(fleet.GetPools()))
 	})
+}
+
+// printPools prints a table of the pools, if there are any. Their reasons follow it, because the table would
+// shorten them.
+func (a *app) printPools(pools []*pb.Pool) error {
+	if len(pools) == 0 {
+		return nil
+	}
+	err := cmp.Or(a.print("\n"), a.printTable(view.PoolTable(pools)))
+	for _, p := range pools {
+		if p.GetReason() != "" {
+			err = cmp.Or(err, a.print("%s\n", view.Plain("pool "+p.GetName()+" waits: "+p.GetReason())))
+		}
+	}
+	return err
 }
 
 func (a *app) printWorkers(response workersResponse) error {

@@ -30,6 +30,13 @@ func TestWorkersAreListed(t *testing.T) {
 	}
 }
 
+func TestWantedWorkersHaveTheJobsLabels(t *testing.T) {
+	c := newWorld(t, nil).cluster()
+	c.submit("--label", "gpu=yes", "SELECT 1")
+	c.want(c.ask("workers", "--wanted"), 0, "0\n")
+	c.want(c.ask("workers", "--wanted", "--label", "gpu=yes", "--slots", "4"), 0, "1\n")
+}
+
 func TestCordonAndUncordon(t *testing.T) {
 	c := bookCluster(t)
 	got := c.ask("cordon", "w1")

@@ -19,13 +19,35 @@ func WorkerTable(workers []*pb.Worker) *Table {
 		{Title: "NAME"}, {Title: "STATE"}, {Title: "SESSION", Optional: 2}, {Title: "GOSSIP", Optional: 2},
 		{Title: "SLOTS", Right: true}, {Title: "GPUS", Right: true, Optional: 3}, {Title: "RUNNING", Right: true, Optional: 2}, {Title: "WAITING", Right: true, Optional: 5},
 		{Title: "DONE", Right: true, Optional: 4}, {Title: "FAILED", Right: true, Optional: 4},
-		{Title: "CRASHES", Right: true, Optional: 3}, {Title: "ZONE", Optional: 6}, {Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
+		{Title: "CRASHES", Right: true, Optional: 3}, {Title: "UNTIL", Optional: 4}, {Title: "ZONE", Optional: 6},
+		{Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
 	}}
 	for _, w := range workers {
 		t.Add(w.GetName(), api.ShortName(w.GetState()), opinion(w.GetSessionOpinion()), opinion(w.GetGossipOpinion()),
 			number(w.GetSlots()), unlessZero(w.GetGpus()), number(w.GetRunning()), number(w.GetWaiting()),
 			Grouped(w.GetDone()), Grouped(w.GetFailed()), unlessZero(w.GetCrashes()),
-			w.GetZone(), Labels(w.GetLabels()), w.GetVersion(), w.GetReason())
+			until(w), w.GetZone(), Labels(w.GetLabels()), w.GetVersion(), w.GetReason())
+	}
+	return t
+}
+
+// until formats the end of a worker's allocation, if it has one.
+func until(w *pb.Worker) string {
+	if w.GetUntil() == nil {
+		return ""
+	}
+	return w.GetUntil().AsTime().Local().Format("Jan 2 15:04")
+}
+
+// PoolTable returns a table with each pool's numbers of workers.
+func PoolTable(pools []*pb.Pool) *Table {
+	t := &Table{Columns: []Column{
+		{Title: "POOL"}, {Title: "LAUNCHER", Optional: 2}, {Title: "WANTED", Right: true}, {Title: "ATTACHED", Right: true}, {Title: "PENDING", Right: true},
+		{Title: "MIN", Right: true, Optional: 1}, {Title: "MAX", Right: true}, {Title: "LABELS", Optional: 3},
+	}}
+	for _, p := range pools {
+		t.Add(p.GetName(), p.GetLauncher(), number(p.GetWanted()), number(p.GetAttached()), number(p.GetPending()),
+			unlessZero(p.GetMin()), number(p.GetMax()), Labels(p.GetKind().GetLabels()))
 	}
 	return t
 }

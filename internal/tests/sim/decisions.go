@@ -43,6 +43,9 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 	workers := l.ledger.Workers(0)
 	b.checkExpiry(l, workers)
 	b.checkIdle(l, workers)
+	if len(d.Facts) > 0 && l.ledger.State().Facts%8 == 0 { // a sample, for speed
+		b.checkWanted(l)
+	}
 }
 
 // checkExpiry checks that a silent worker has no leases. A leader that was frozen extends them.
@@ -136,7 +139,8 @@ func (k *worker) canRun(d *jobDef) bool {
 func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 	busy, details := 0, ""
 	for _, k := range workers {
-		if k.State == pb.WorkerState_WORKER_STATE_READY && k.Free() == 0 && k.Credit > 0 {
+		mayPass := k.Free() == 0 || k.Until > 0 // a batch that has come to fit is granted at the next heartbeat
+		if k.State == pb.WorkerState_WORKER_STATE_READY && mayPass && k.Credit > 0 {
 			busy++
 		}
 		if b.w.tracer != nil {

@@ -67,6 +67,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 		case ledger.Grant:
 			l.w.checker.checkGrant(l, o)
 			l.w.checker.checkGPUs(l, o)
+			l.w.checker.checkTimeLeft(l, o)
 		case ledger.Permit:
 			l.w.checker.checkPermit(l, o)
 		}

@@ -70,7 +70,7 @@ func (k *worker) start() {
 	if k.supervisor == 0 {
 		k.supervisor, k.crashes = k.incarnation<<8|uint64(k.index), 0
 	}
-	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second})
+	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second, Until: k.drawUntil()})
 	k.link, k.attempts = nil, nil
 	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 	k.step(session.Ticked{})
@@ -186,7 +186,7 @@ func (l *link) receive(m session.Message) {
 		l.leader.arriving = l
 		hello := ledger.WorkerAttached{Hello: workers.Hello{
 			Worker: k.id, Session: n, Incarnation: k.incarnation, Slots: k.slots, GPUs: k.gpus, Labels: k.labels, Processors: append(slices.Clip(k.processors), function),
-			Supervisor: k.supervisor, Crash: workers.Crash{Count: k.crashes},
+			Supervisor: k.supervisor, Crash: workers.Crash{Count: k.crashes}, TimeLeft: m.Attach.TimeLeft,
 		}}
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)

@@ -1,0 +1,68 @@
+package coordinator
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+)
+
+func TestReportsOfPoolsAreBoundedAndExpire(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		report := func(p *pb.Pool) error {
+			_, err := w.client.ReportPool(w.ctx, &pb.ReportPoolRequest{Pool: p})
+			return err
+		}
+		for _, p := range []*pb.Pool{
+			nil, {Name: "a b", Max: 1}, {Name: "a", Min: 2, Max: 1},
+			{Name: "a", Max: 1, Kind: &pb.WorkerKind{Slots: maxSlots + 1}},
+			{Name: "a", Max: 1, Kind: &pb.WorkerKind{Labels: map[string]string{"": ""}}},
+		} {
+			if err := report(p); api.CodeOf(err) != api.Invalid {
+				t.Errorf("%v: got %v, want it refused", p, err)
+			}
+		}
+		for i := range ledger.MaxPools {
+			w.must(report(&pb.Pool{Name: fmt.Sprint(i), Max: 1, Reason: strings.Repeat("x", 5*maxPoolReason)}))
+		}
+		if err := report(&pb.Pool{Name: "more", Max: 1}); api.CodeOf(err) != api.Full {
+			t.Errorf("one pool too many: %v", err)
+		}
+		list, err := w.client.Fleet(w.ctx)
+		w.must(err)
+		if n := len(list.Pools[0].Reason); n > 2*maxPoolReason {
+			t.Errorf("a reason has %d bytes", n)
+		}
+		time.Sleep(3 * time.Minute) // virtual time
+		w.must(report(&pb.Pool{Name: "more", Max: 1}))
+	})
+}
+
+func TestAttemptsLostToLeavingWorkersAreShown(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.dial()
+		f.handshake(attachOf(func(a *pb.Attach) { a.TimeLeft = durationpb.New(time.Minute) }))
+		if until := w.workers()["w"].GetUntil(); time.Until(until.AsTime()).Round(time.Minute) != time.Minute {
+			t.Errorf("the worker ends at %v, want in a minute", until)
+		}
+		id := w.submit("").GetId()
+		f.credit(1)
+		x := f.grant()
+		f.send(&pb.SessionRequest{Drain: true, Outcomes: []*pb.Outcome{
+			{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED, Elapsed: durationpb.New(time.Second)},
+		}})
+		f.receiveUntil(func() bool { return len(f.received.Acks) > 0 })
+		job, err := w.client.Get(w.ctx, id)
+		w.must(err)
+		if !slices.ContainsFunc(job.Notes, func(note string) bool { return strings.HasPrefix(note, "1 attempt was lost") }) {
+			t.Errorf("the notes are %q", job.Notes)
+		}
+	})
+}

@@ -1,0 +1,50 @@
+package sim
+
+import (
+	"math"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// drawUntil draws the end of a new process's allocation; 0 for none. Allocations end only in worlds with
+// drains, and before the faults do.
+func (k *worker) drawUntil() session.Time {
+	if k.w.params.drains == 0 || !k.w.fails(0.5) {
+		return 0
+	}
+	life := session.DrainBefore + k.w.between(0, 15*time.Second)
+	if k.w.now+life > k.w.params.faultsEnd {
+		return 0
+	}
+	return k.clock().Add(life)
+}
+
+// checkTimeLeft checks that only a fresh worker gets a batch that usually outlasts it.
+func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
+	w, _ := l.ledger.Worker(g.Worker, 0)
+	r, left := plan.RangeOf(g.Lease.Range), w.Until.Sub(l.ledger.Now())
+	fresh := w.Life > 0 && left >= w.Life/10*9
+	stream := l.ledger.State().Job(r.Job).StagePlan(r.Stage).GetCut().GetSerial()
+	if w.Until == 0 || fresh || stream {
+		return
+	}
+	for _, x := range l.ledger.Leases(r.Job, math.MaxInt, 0) {
+		if x.Fence == plan.FenceOf(g.Lease.Fence) && x.Kind == plan.KindProcess && x.Usual > left {
+			b.fail("%s has %v left, and gets a batch of %v", g.Worker, left, x.Usual)
+		}
+	}
+}
+
+// checkWanted checks that workers are wanted exactly for slots, and slots only for live jobs.
+func (b *checker) checkWanted(l *leader) {
+	slots, workers := l.ledger.Wanted(nil, 0)
+	live := slices.ContainsFunc(l.ledger.State().Jobs, func(j *state.Job) bool { return !j.Phase.Over() })
+	if (slots > 0) != (workers > 0) || slots != 0 && !live {
+		b.fail("%s wants %d slots on %d workers; live jobs: %v", l.name, slots, workers, live)
+	}
+}

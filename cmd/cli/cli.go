@@ -7,8 +7,6 @@
 package cli
 
 import (
-	_ "time/tzdata" // containers and compute nodes may have no time zones
-
 	"github.com/millrace/millrace/internal/cli"
 	"github.com/millrace/millrace/worker"
 )

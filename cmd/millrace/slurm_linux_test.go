@@ -19,6 +19,7 @@ import (
 type slurmSite struct {
 	*cluster
 	enter []string // the arguments with which nsenter runs a command there
+	polls <-chan time.Time
 }
 
 // newSlurm starts Slurm, which ends with the test.
@@ -45,7 +46,7 @@ func newSlurm(t *testing.T) *slurmSite {
 		"SLURM_CONF=/run/slurm/slurm.conf", "WORK=" + s.dir, "PATH=" + filepath.Dir(millrace) + ":" + os.Getenv("PATH"),
 		"XDG_STATE_HOME=" + s.path("../state"), "XDG_CONFIG_HOME=" + s.path("../config"), "XDG_CACHE_HOME=" + s.path("../cache"),
 	}
-	s.program = "nsenter"
+	s.program, s.polls = "nsenter", time.Tick(time.Second/4)
 	return s
 }
 
@@ -72,10 +73,17 @@ func (s *slurmSite) sh(command string) string {
 	return strings.TrimSpace(got.stdout)
 }
 
+// poll is like sh for a command that is repeated. It limits the rate, to leave the processor to other tests.
+func (s *slurmSite) poll(command string) string {
+	s.Helper()
+	<-s.polls
+	return s.sh(command)
+}
+
 // shows waits until a command prints the text.
 func (s *slurmSite) shows(command, text string) {
 	s.Helper()
-	s.eventually(command+" shows "+text, func() bool { return strings.Contains(s.sh(command), text) })
+	s.eventually(command+" shows "+text, func() bool { return strings.Contains(s.poll(command), text) })
 }
 
 // up starts a command of `millrace up`. When the test ends, it stops the command and waits for an empty queue.
@@ -96,7 +104,7 @@ const upForSteps = "millrace up slurm --data-root . --allow-env WORK "
 // queueBecomes waits until the user's jobs have these states, such as "R R PD".
 func (s *slurmSite) queueBecomes(states string) {
 	s.Helper()
-	s.eventually("the queue is "+states, func() bool { return s.sh("echo $(squeue --me -h --sort=i -o %t)") == states })
+	s.eventually("the queue is "+states, func() bool { return s.poll("echo $(squeue --me -h --sort=i -o %t)") == states })
 }
 
 // submitted counts the jobs that Slurm has accepted.
@@ -215,7 +223,7 @@ func TestPoolSlurmBrokenWorker(t *testing.T) {
 	s.up(upForSteps + "--temp-dir /dev/null/broken")
 	observed := time.After(5 * time.Minute)
 	id := s.submitSteps(8, "true")
-	s.shows("millrace explain "+id, "/dev/null/broken")
+	s.shows("millrace explain "+id, "/dev/null: not a directory")
 	<-observed
 	n := s.submitted()
 	t.Logf("%d allocations in 5 minutes", n)

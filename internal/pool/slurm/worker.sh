@@ -3,6 +3,7 @@
 exec >>"$1" 2>&1
 program=$2
 shift 2
+export PATH # after sbatch --export=NAME, only the shell has a default
 
 # Without the variable, the node's GPUs belong to other jobs.
 gpus=${CUDA_VISIBLE_DEVICES#NoDevFiles}

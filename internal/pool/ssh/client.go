@@ -80,12 +80,6 @@ func (c *client) report(s Status) {
 	}
 }
 
-func (c *client) hasReported(host Host) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.reported[host] != ""
-}
-
 // run runs a worker on a host until the worker or ctx ends, and reports the host's states. It returns how long
 // the worker was ready. The error is nil if the worker has left by itself.
 func (c *client) run(ctx context.Context, host Host, w worker) (lived time.Duration, err error) {
@@ -108,9 +102,6 @@ func (c *client) run(ctx context.Context, host Host, w worker) (lived time.Durat
 	}
 	switch exit := p.stop(ctx.Err() != nil); {
 	case ctx.Err() != nil:
-		if !p.loggedIn && !c.hasReported(host) { // a short job ends before ssh gives up
-			c.report(Status{host, Failed, errors.New("it has not answered before the end")})
-		}
 		return lived, ctx.Err()
 	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, yamux.ErrKeepAliveTimeout):
 		err = errors.New("it doesn't answer")

@@ -18,7 +18,7 @@ import (
 const guides = "../../docs/guides/"
 
 // poolGuides need a cluster manager, and have tests of their own.
-var poolGuides = []string{"slurm.md"}
+var poolGuides = []string{"ssh.md", "slurm.md"}
 
 // guideStep is a command of a guide, with the machine in its prompt and its output.
 type guideStep struct{ machine, command, output string }

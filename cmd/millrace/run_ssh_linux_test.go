@@ -164,3 +164,19 @@ func TestRunSSHTellsOfFilesThatStayOnAHost(t *testing.T) {
 	w := withStandIns(t, map[string]string{"in": "x"})
 	w.done(w.run("run", "--ssh", "a", "--command", "cp {} {}.copy", "in"), "", `a: a program has written "in.copy"`, "millrace-kept-")
 }
+
+func TestRunSSHReadsBucketsFromTheHosts(t *testing.T) {
+	w := withStandIns(t, map[string]string{"local.txt": "here\n"})
+	w.serveS3().put("a.txt", "there\n")
+	w.done(w.run("run", "--ssh", "a", "--command", "cat {}", "local.txt", "s3://lake/a.txt"), "here\nthere\n")
+}
+
+func TestRunSSHGuideAsWritten(t *testing.T) {
+	w := withStandIns(t, nil)
+	w.copyTracked("examples/weather")
+	if err := os.Symlink(w.program, w.path("../hosts/millrace")); err != nil {
+		t.Fatal(err)
+	}
+	w.env = append(w.env, "TMPDIR="+w.temp)
+	w.followGuide(readGuide(t, guides+"ssh.md"))
+}

@@ -88,6 +88,7 @@ func TestUploads(t *testing.T) {
 	if c.written("served/out"); c.read("served/out/two.txt") != "n,word\n3,c\n" {
 		t.Errorf("it has written %q", c.read("served/out/two.txt"))
 	}
+	c.fails(c.finish(c.onLaptop("submit", "--upload", "--wait", "--command", "cat", "--output", "out/", "data/*/one.csv")), "run --ssh")
 	piped := c.onLaptop("submit", "--upload", "--wait", "-q", "--sql", "SELECT filename, sum(n) FROM input GROUP BY ALL", "-f", "csv", "-")
 	piped.Stdin = strings.NewReader("n\n1\n2\n")
 	c.done(c.finish(piped), "filename,sum(n)\n/dev/stdin,3\n")

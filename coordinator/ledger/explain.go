@@ -164,10 +164,11 @@ func (l *Ledger) next(k *work) *task {
 
 // explainWorkers returns why no worker takes a batch. It applies the same rule as granting.
 func (l *Ledger) explainWorkers(t *task) []why.Reason {
-	if l.cfg.Planner != "" { // the client reports its hosts itself
-		return nil
+	attached := l.fleet.Attached()
+	if l.cfg.Planner != "" { // users know only their hosts
+		attached--
 	}
-	if l.fleet.Attached() == 0 {
+	if attached <= 0 {
 		return []why.Reason{{Kind: why.NoWorkers}}
 	}
 	var reasons []why.Reason
@@ -176,12 +177,12 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 		if r.Kind == why.Nothing && w.Demand() == workers.Ahead {
 			r.Kind = why.Busy // another batch comes first
 		}
-		if !w.Attached || r.Kind == why.Nothing {
+		if !w.Attached || r.Kind == why.Nothing || string(w.Worker) == l.cfg.Planner {
 			continue
 		}
 		i := slices.IndexFunc(reasons, func(x why.Reason) bool { return x.Kind == r.Kind && x.Name == r.Name })
 		if i < 0 {
-			i, reasons = len(reasons), append(reasons, why.Reason{Kind: r.Kind, Name: r.Name, M: l.fleet.Attached()})
+			i, reasons = len(reasons), append(reasons, why.Reason{Kind: r.Kind, Name: r.Name, M: attached})
 		}
 		reasons[i].N++
 	}

@@ -102,7 +102,7 @@ func (f *Folder) find() (string, error) {
 		return "", fmt.Errorf("the output folder: %w", err)
 	}
 	return "", processor.Unable("this worker does not see the marker of the job in the output folder %s: "+
-		"the folder must be on a file system that all workers share, or in a bucket; to get files back without one, use millrace run --ssh", f.path)
+		"the folder must be on a file system that all workers share", f.path)
 }
 
 // Discard removes an ended job's staging folder, but keeps previous output that was not replaced. It

@@ -75,7 +75,7 @@ func (s *sshSite) bothBegin() {
 	s.eventually("both nodes run a batch", func() bool { return len(s.notes("node1", "began")) > 0 && len(s.notes("node2", "began")) > 0 })
 }
 
-// notes returns the lines of one of holdScript's files.
+// notes returns the words of a file in a machine's folder data.
 func (s *sshSite) notes(node, name string) []string {
 	text, _ := os.ReadFile(filepath.Join(s.hosts.Home(node), "data", name))
 	return strings.Fields(string(text))
@@ -129,9 +129,14 @@ func TestPoolSSHKilledCommandLeavesNothing(t *testing.T) {
 
 func TestPoolSSHDeadHostCostsOnlyItsRunningBatch(t *testing.T) {
 	s := fullSSHSite(t)
-	s.hosts.Write("node2", "data/hold", holdScript+"rm go\n")
+	s.hosts.Write("node2", "data/hold", strings.Replace(holdScript, "[ -e go ]", "[ -e go ] && mkdir once", 1))
+	s.hosts.Write("node1", ".bashrc", "until [ -e late ]; do sleep 0.1; done\n")
+	p := s.onHead(append([]string{"run", "--ssh", "1/node1,1/node2", "--events", "data/events"}, holdJob...)...)
+	s.eventually("node2 begins alone", func() bool { return len(s.notes("node2", "began")) > 0 })
+	s.hosts.Write("node1", "late", "")
+	s.bothBegin()
 	s.hosts.Write("node2", "data/go", "")
-	p := s.runHeld("1/node1,1/node2")
+	s.eventually("its first batch is done", func() bool { return strings.Contains(strings.Join(s.notes("head", "events"), ""), `"batches_done":"1"`) })
 	s.eventually("node2 runs its second batch", func() bool { return len(s.notes("node2", "began")) == 2 })
 	s.hosts.Kill("node2")
 	s.waitForLog(p, "node2 is lost")

@@ -149,7 +149,9 @@ func (s *stderr) endLine() {
 		return
 	}
 	s.logger.Info("ssh says", "line", line)
-	if !strings.HasPrefix(s.last, errorPrefix) {
+	// When a jump host or a proxy has said why it fails, ssh adds that the connection is closed.
+	isSequel := strings.HasPrefix(line, "kex_exchange_identification:") || strings.Contains(line, "by UNKNOWN port") || line == "stdio forwarding failed"
+	if s.last == "" || !isSequel && !strings.HasPrefix(s.last, errorPrefix) {
 		s.last = line
 	}
 }

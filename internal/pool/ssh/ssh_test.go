@@ -216,8 +216,9 @@ func TestReasons(t *testing.T) {
 		`printf 'Host key verification failed.\r\n' >&2; exit 255`:                                  "check it with: ssh -p 2 a",
 		`printf 'millrace: no\033[2J\nSee: help\n' >&2; exit 2`:                                     "no [2J",
 		"export XDG_CACHE_HOME=/dev/null":                                                           "set XDG_CACHE_HOME",
-		"exec yes":                                                                                  "prints too much",
-		"exit":                                                                                      "without starting a worker",
+		`printf 'No route\nConnection closed by UNKNOWN port 65535' >&2; exit 255`:                  "No route",
+		"exec yes": "prints too much",
+		"exit":     "without starting a worker",
 	} {
 		newLocalHost(t, login).fails(t, "a:2", want)
 	}

@@ -175,6 +175,8 @@ func manifestWarnings(o *upOptions, m kubernetes.Manifests) (text string) {
 	return text
 }
 
+// stepsAfterApply returns the commands to type next. It silences port-forward, which reports closed
+// connections as errors.
 func stepsAfterApply(o *upOptions, m kubernetes.Manifests) string {
 	if !m.Coordinator {
 		return fmt.Sprintf(`The pool waits for an operator's token. After kubectl apply, give it one:
@@ -183,7 +185,7 @@ func stepsAfterApply(o *upOptions, m kubernetes.Manifests) string {
 	}
 	return fmt.Sprintf(`After kubectl apply, log in with:
   kubectl rollout status statefulset/%[1]s
-  kubectl port-forward service/%[1]s 7400 >/dev/null &
+  kubectl port-forward service/%[1]s 7400 >/dev/null 2>&1 &
   kubectl exec %[1]s-0 -- millrace token create --role operator --name %[2]s | millrace login /dev/stdin --server localhost
 `, m.Name, shellQuoted(o.owner()))
 }

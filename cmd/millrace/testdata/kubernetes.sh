@@ -9,7 +9,7 @@ fail() { echo "FAILED: $*"; exit 1; }
 diagnose() {
   kubectl get pods,jobs
   kubectl get events --field-selector type=Warning
-  tail -n 20 seen /var/log/pods/*/*/*.log
+  tail -n 8 seen /var/log/pods/*/*/*.log
 }
 trap '[ $? = 0 ] || diagnose' EXIT
 # shows PATTERN COMMAND...: the command succeeds, and prints a matching line.
@@ -29,7 +29,7 @@ up() {
 apply() { kubectl apply --validate=strict --warnings-as-errors -f - >/dev/null; }
 # printed PATTERN runs one of the commands that `up` has printed.
 printed() { eval "$(grep "^  .*$1" steps || echo false)"; }
-forward() { printed rollout >/dev/null && printed port-forward && await . ss -Hltn sport 7400; }
+forward() { printed rollout >/dev/null && printed port-forward && forwarder=$! && await . ss -Hltn sport 7400; }
 change() { kubectl patch podtemplate millrace-worker -p "{\"template\": {\"spec\": $1}}" >/dev/null; }
 # Kubernetes deletes a pod's log with the pod.
 keep_logs() { for log in /var/log/pods/*/*/*.log; do ln -f "$PWD/${log#/var/}" "logs/$(cut -d/ -f5 <<<"$log")"; done; }
@@ -39,6 +39,7 @@ IMAGE=$image PROGRAM=$(command -v millrace) "$1/scripts/image" >seen 2>&1
 kubectl create namespace team >/dev/null
 kubectl label namespace team pod-security.kubernetes.io/{enforce,warn}=restricted >/dev/null
 kubectl config set-context --current --namespace team >/dev/null
+unset "${!AWS_@}"
 export AWS_ENDPOINT_URL=http://10.88.0.1:9000 AWS_ACCESS_KEY_ID=tester AWS_SECRET_ACCESS_KEY=the-secret-of-the-lake
 mkdir -p logs minio/lake
 MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY minio server --certs-dir minio-certs minio >log/minio 2>&1 &
@@ -75,13 +76,13 @@ job=$(millrace submit --quiet --shell --command \
 await '^3 ' wc -l data/started
 shows '^3$' running || fail "the number of pods"
 step "three busy pods"
-millrace workers
+shows '"memory_bytes": "[0-9]{9}"' millrace workers --json || fail "workers offer more than their pod's memory"
 eval "$(sed -n 's/^#   //p' "$1/deploy/prometheus/podmonitors.yaml")" >/dev/null
 grep -sl 'mr1[-]' /proc/[0-9]*/{cmdline,environ} >seen || true # processes may end meanwhile
 [ ! -s seen ] || fail "a token on a command line"
 shows '^440$' stat -L -c %a /var/lib/kubelet/pods/*/volumes/*secret/token/token || fail "the token's mode"
 keep_logs
-kill $! # the port-forward
+kill "$forwarder"
 kubectl delete pod millrace-0 >/dev/null
 await Running kubectl get pod millrace-0
 forward

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -137,6 +138,9 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	return all, nil
 }
 
+// refusedPod matches the start of an event's message, which differs with each try.
+var refusedPod = regexp.MustCompile(`^.*?pods "[^"]*" is forbidden: `)
+
 // explainMissingPod finds out why Jobs have no pod, such as a quota. Only events tell. It asks about the oldest
 // such Job, since all are alike.
 func (l *Launcher) explainMissingPod(ctx context.Context, all []pool.Allocation) {
@@ -148,7 +152,7 @@ func (l *Launcher) explainMissingPod(ctx context.Context, all []pool.Allocation)
 	events, _ := list[cause](ctx, l.api, path) // the pool works without a reason
 	for i, a := range all {
 		if a.Reason == noPod && len(events) > 0 {
-			all[i].Reason = events[len(events)-1].Message
+			all[i].Reason = refusedPod.ReplaceAllString(events[len(events)-1].Message, "")
 		}
 	}
 }

@@ -66,7 +66,7 @@ func TestListExplainsAndCancelsOutdatedJobs(t *testing.T) {
 	api.answers["jobs"] = `{"items": [
 		{"metadata": {"name": "new", "creationTimestamp": "2026-01-02T00:00:00Z", "annotations": {"millrace/template-version": "2"}}},
 		{"metadata": {"name": "old", "creationTimestamp": "2026-01-01T00:00:00Z", "annotations": {"millrace/template-version": "1"}}}]}`
-	api.answers["events"] = `{"items": [{"message": "exceeded quota"}]}`
+	api.answers["events"] = `{"items": [{"message": "Error creating: pods \"old-x\" is forbidden: exceeded quota"}]}`
 	got, err := l.List(t.Context())
 	if err != nil || len(got) != 2 || got[1] != (pool.Allocation{ID: "new", Worker: "new", Reason: "exceeded quota"}) {
 		t.Errorf("got %+v, %v", got, err)

@@ -100,6 +100,7 @@ metadata:
   name: {{.Name}}
   labels: { {{- template "labels" .}}}
 spec:
+  publishNotReadyAddresses: true # workers then reach a new pod as soon as it listens
   selector: { {{- template "own" .}}}
   ports:
     - {name: clients, port: 7400, protocol: TCP}

@@ -132,6 +132,7 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 			if err := l.Cancel(ctx, all[i]); err != nil {
 				return nil, err
 			}
+			all[i].State, all[i].Reason = pool.Ended, "the PodTemplate changed while it was pending"
 		}
 	}
 	l.explainMissingPod(ctx, all)

@@ -6,7 +6,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos tpc buckets large upgrade fuzz lint proto generate nocgo macos bench check
+.PHONY: help build release image test long race sim combos tpc buckets pools large upgrade fuzz lint proto generate nocgo macos bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -44,6 +44,9 @@ tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB
 
 buckets: ## Test buckets at full size: 100,000 objects, and a fault at every request.
 	LONG_TESTS=1 BUCKET_TESTS=full go test -run Bucket -timeout 0 ./...
+
+pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
+	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 16 -timeout 0 ./cmd/millrace
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./internal/tests/combos -run TestLarge -large=100

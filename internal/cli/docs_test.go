@@ -180,6 +180,7 @@ func TestDocsNameExistingFlags(t *testing.T) {
 	root := docsApp(t).root()
 	for path, text := range pages(t) {
 		for _, line := range named.FindAllString(text, -1) {
+			line, _, _ = strings.Cut(line, " -- ") // the rest is for another program
 			for _, found := range flags.FindAllStringSubmatch(withoutQuotes(line), -1) {
 				if !anyHas(root, found[1]) {
 					t.Errorf("%s names the flag --%s in: %s", path, found[1], line)

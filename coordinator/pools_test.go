@@ -40,7 +40,7 @@ func TestReportsOfPoolsAreBoundedAndExpire(t *testing.T) {
 		if n := len(list.Pools[0].Reason); n > 2*maxPoolReason {
 			t.Errorf("a reason has %d bytes", n)
 		}
-		time.Sleep(3 * time.Minute) // virtual time
+		<-time.After(3 * time.Minute) // virtual time
 		w.must(report(&pb.Pool{Name: "more", Max: 1}))
 	})
 }

@@ -123,7 +123,7 @@ func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 // exclusion bars a worker from a batch or a stage.
 type exclusion struct {
 	worker plan.WorkerID
-	pool   *pool // of the worker; may be nil
+	pool   *pool // whose other workers would probably fail too; may be nil
 	// An exclusion ends at until. If that is Never, it ends with this incarnation of the worker.
 	incarnation uint64
 	until       plan.Time

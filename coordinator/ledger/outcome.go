@@ -215,6 +215,7 @@ func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *pb.Outcome) 
 		l.notifyWorker(w)
 	}
 	l.fleet.Succeed(w)
+	l.acquitPool(k, w)
 	if k.recent[0].worker != w {
 		k.recent[1] = k.recent[0]
 	}

@@ -12,8 +12,13 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// maxPlaced bounds the work of one placement. After this many leases, each further job wants only one.
-const maxPlaced = 100_000
+// These bound the work of one placement.
+const (
+	// After maxPlaced leases, each further job wants at most an equal share of that number.
+	maxPlaced = 100_000
+	// After maxRefusals, a worker that can't finish one job's batch counts as full for the job's group.
+	maxRefusals = 50_000
+)
 
 // placement is a dry run that gives each wanted lease a worker: the one that runs it, an attached one with
 // room, or a new one from a pool. So workers that can do the same work share one demand.
@@ -23,6 +28,7 @@ type placement struct {
 	open     map[*group][]*bin // the ready members, without those that are known to be full
 	growths  []growth          // in the order in which pools are asked
 	slots    map[*user]int     // placed so far
+	refusals int
 }
 
 // bin is the use of one worker in a placement.
@@ -62,8 +68,8 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 	waiting, budget := map[plan.JobID]int{}, maxPlaced
 	for _, sj := range l.state.Jobs {
 		if j := l.jobs[sj.ID]; j != nil {
-			a := j.work.activity(at)
-			wanted := l.leasesWanted(j, a, max(budget, 1), at)
+			a := l.activityOf(j.work, at)
+			wanted := l.leasesWanted(j, a, max(budget, maxPlaced/len(l.jobs), 1), at)
 			waiting[j.ID], budget = wanted-m.keep(a.running, wanted), budget-wanted
 		}
 	}
@@ -108,8 +114,8 @@ func (m *placement) fillAttached(t *task, n int) int {
 	open, known := m.open[k.group]
 	if !known {
 		for _, w := range k.group.members {
-			if w.Ready() {
-				open = append(open, m.attached[w])
+			if b := m.attached[w]; w.Ready() && b.slots < w.Slots {
+				open = append(open, b)
 			}
 		}
 		slices.SortFunc(open, func(a, b *bin) int {
@@ -118,10 +124,12 @@ func (m *placement) fillAttached(t *task, n int) int {
 	}
 	full := 0
 	for i := 0; i < len(open) && n > 0; i++ {
-		if m.l.canFinish(t, open[i].worker).Kind != why.Nothing {
+		if m.l.canFinish(t, open[i].worker).Kind == why.Nothing {
+			n -= open[i].take(k, n)
+		} else if m.refusals++; m.refusals <= maxRefusals {
 			continue
 		}
-		if n -= open[i].take(k, n); n > 0 {
+		if n > 0 {
 			open[full], open[i] = open[i], open[full]
 			full++
 		}

@@ -206,6 +206,16 @@ func (t *task) exclusionOf(p *pool) *exclusion {
 	return nil
 }
 
+// acquitPool is called when a worker finishes a batch. The stage's earlier failures in the worker's pool were
+// then those of single machines.
+func (l *Ledger) acquitPool(k *work, w *workers.Worker) {
+	for i := range k.excluded {
+		if x := &k.excluded[i]; x.pool != nil && x.pool == l.poolOf(w) {
+			x.pool = nil
+		}
+	}
+}
+
 // fitPool returns the first pool that has not failed a batch, and whose new workers could run it; or nil.
 func (l *Ledger) fitPool(t *task) *pool {
 	for _, p := range l.pools {

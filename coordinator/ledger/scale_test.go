@@ -31,11 +31,12 @@ type cluster struct {
 	workers []plan.WorkerID
 	granted []ledger.Grant
 	ended   int
+	batches int64 // of each job
 }
 
 // newCluster attaches workers, of which the first withGPU have that label.
 func newCluster(size, withGPU int) *cluster {
-	c := &cluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0)}
+	c := &cluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0), batches: jobBatches}
 	for i := range size {
 		hello := workers.Hello{Worker: plan.WorkerID(fmt.Sprint("w", i)), Session: 1, Slots: workerSlots}
 		if i < withGPU {
@@ -78,7 +79,7 @@ func (c *cluster) finish(flaky bool) {
 	switch {
 	case x.Kind == plan.KindPlan:
 		o.Plan = &pb.Plan{
-			Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: jobBatches}},
+			Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: c.batches}},
 			Stages:    []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
 	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%jobBatches):
@@ -148,5 +149,32 @@ func runJobs(b *testing.B, size, jobs int, mixed bool) {
 		if len(c.granted) > 0 {
 			c.finish(mixed)
 		}
+	}
+}
+
+// BenchmarkPoolReport measures a report beside many jobs, and beside one job of many batches. In the
+// ending case, no worker has time for another batch.
+func BenchmarkPoolReport(b *testing.B) {
+	for name, size := range map[string]struct {
+		workers, jobs int
+		left          time.Duration
+	}{"busy": {1_000, 10_000, time.Hour}, "ending": {1_000, 10_000, 10 * time.Second}, "large": {10, 1, time.Hour}} {
+		b.Run(name, func(b *testing.B) {
+			c := newCluster(1, 0)
+			c.batches = 1_000_000
+			c.submit(size.jobs, nil)
+			for range 3 * size.jobs {
+				c.finish(false)
+			}
+			for i := range size.workers {
+				c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: plan.WorkerID(fmt.Sprint("p", i)), Session: 1, Slots: workerSlots, TimeLeft: size.left}})
+			}
+			c.now = c.now.Add(9 * time.Second)
+			start := cpuTime(b)
+			for b.Loop() {
+				c.step(ledger.PoolReported{Pool: &pb.Pool{Name: "p", Max: uint32(size.workers), Kind: &pb.WorkerKind{Slots: workerSlots}}})
+			}
+			b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N), "cpu-ns/op")
+		})
 	}
 }

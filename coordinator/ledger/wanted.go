@@ -27,10 +27,12 @@ type activity struct {
 	positions plan.Position // like age, the sum over the running batches
 }
 
-func (k *work) activity(at plan.Time) (a activity) {
+func (l *Ledger) activityOf(k *work, at plan.Time) (a activity) {
+	last := l.readable(k)
 	for _, span := range k.tasks.List {
 		switch t, x := span.Value, span.Value.lease; {
 		case t.waitsForOthers(), x != nil && x.guest():
+		case x == nil && t.from > last: // no worker would get it
 		case x == nil || x.waits():
 			a.waiting++
 		default:

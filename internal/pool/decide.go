@@ -27,6 +27,8 @@ const (
 	// recovery is how long nothing is cancelled after an outage. A new leader wants too few workers
 	// at first, and a place in a queue is valuable.
 	recovery = 15 * time.Second
+	// lull is how long pending workers stay while jobs want fewer. Each new stage wants few at first.
+	lull = 30 * time.Second
 )
 
 // state is the pool's memory. A new process rebuilds all but the pauses from one list and one answer.
@@ -41,6 +43,7 @@ type state struct {
 	attached map[string]bool
 
 	listedAt, changedAt, outageAt time.Time
+	neededAt                      time.Time // when there last was no surplus
 }
 
 // site is a host, or the whole cluster manager. A failed start pauses only its own site.
@@ -94,6 +97,9 @@ func (s *state) answered(now time.Time, wanted int, workers []string) {
 		}
 	}
 	s.wanted, s.attached = wanted, attached
+	if s.supply(now) <= wanted {
+		s.neededAt = now
+	}
 }
 
 // seen records that a worker is attached. A success ends the pause if the start followed the failure.
@@ -213,7 +219,8 @@ func (s *state) isOpen(now time.Time, t *site) bool {
 
 // surplus returns the pending allocations to cancel, newest first. It needs a fresh list.
 func (s *state) surplus(now time.Time) (cancel []Allocation) {
-	if now.Sub(s.outageAt) < recovery {
+	mayRise := s.wanted > 0 && now.Sub(s.neededAt) < lull
+	if mayRise || now.Sub(s.outageAt) < recovery {
 		return nil
 	}
 	extra := s.supply(now) - s.wanted

@@ -246,8 +246,12 @@ func TestPendingWorkersAreCancelledNewestFirst(t *testing.T) {
 		w.lists = 0
 		w.after(5*time.Minute, 4)
 		w.equal("lists", w.lists, 10)
+		w.wanted = 1 // as between two stages
+		w.after(10*time.Second, 4)
+		w.wanted = 4
+		w.after(time.Minute, 4)
 		w.wanted = 2
-		w.after(listOften, 4)
+		w.after(time.Minute, 4)
 		w.equal("cancelled", w.cancelled, []int{3, 2})
 		w.wanted = 0
 		w.after(listOften, 4)

@@ -29,6 +29,9 @@ func TestUpKubernetesPrintsManifests(t *testing.T) {
 		if err := yaml.Unmarshal([]byte(text), &object); err != nil || object.Data != nil {
 			t.Errorf("an invalid object, or one with a key: %v\n%s", err, text)
 		}
+		if strings.Contains(text, "claimName") && strings.Contains(text, "fsGroup:") {
+			t.Errorf("the files on the data volume would get another group:\n%s", text)
+		}
 		for _, container := range object.Spec.Template.Spec.Containers {
 			args = container.Args
 		}

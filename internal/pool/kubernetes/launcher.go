@@ -105,7 +105,7 @@ func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 }
 
 // List returns the pool's Jobs. It cancels pending Jobs from an older template, which might otherwise wait
-// for ever for an image or a node that the user has corrected since.
+// for ever for an image or a node that the user has corrected since. It deletes those that outlive their worker.
 func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	workers := "?labelSelector=" + url.QueryEscape("app.kubernetes.io/component=worker,app.kubernetes.io/instance="+l.name)
 	jobs, err := list[job](ctx, l.api, "jobs"+workers)
@@ -127,7 +127,13 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	slices.SortStableFunc(jobs, func(a, b job) int { return a.Metadata.CreationTimestamp.Compare(b.Metadata.CreationTimestamp) })
 	all := make([]pool.Allocation, len(jobs))
 	for i, j := range jobs {
-		all[i] = j.allocation(podOf[j.Metadata.Name])
+		p := podOf[j.Metadata.Name]
+		all[i] = j.allocation(p)
+		if p != nil && p.outlivesWorker() {
+			if err := l.deleteJob(ctx, all[i].ID); err != nil {
+				return nil, err
+			}
+		}
 		if all[i].State == pool.Pending && j.Metadata.Annotations[versionAnnotation] != t.Metadata.ResourceVersion {
 			if err := l.Cancel(ctx, all[i]); err != nil {
 				return nil, err
@@ -164,7 +170,11 @@ func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
 	if err != nil || len(started) > 0 {
 		return err
 	}
-	err = l.api.call(ctx, http.MethodDelete, "jobs/"+a.ID+"?propagationPolicy=Background", nil, nil) // by default, the pod would stay
+	return l.deleteJob(ctx, a.ID)
+}
+
+func (l *Launcher) deleteJob(ctx context.Context, name string) error {
+	err := l.api.call(ctx, http.MethodDelete, "jobs/"+name+"?propagationPolicy=Background", nil, nil) // by default, the pod would stay
 	if errors.Is(err, errNotFound) {
 		return nil
 	}

@@ -112,3 +112,25 @@ func TestStatusOfAPod(t *testing.T) {
 		}
 	}
 }
+
+func TestRunningPodsWithoutAWorkerHaveEnded(t *testing.T) {
+	l, api := newFake()
+	api.answers["jobs"] = `{"items": [{"metadata": {"name": "lost"}}, {"metadata": {"name": "proxy"}}, {"metadata": {"name": "drains"}}]}`
+	api.answers["pods"] = `{"items": [
+		{"metadata": {"labels": {"job-name": "lost"}, "deletionTimestamp": "2000-01-01T00:00:00Z"}, "status": {"phase": "Running"}},
+		{"metadata": {"labels": {"job-name": "drains"}, "deletionTimestamp": "2999-01-01T00:00:00Z"}, "status": {"phase": "Running"}},
+		{"metadata": {"labels": {"job-name": "proxy"}}, "status": {"phase": "Running", "containerStatuses": [
+			{"name": "proxy"}, {"name": "worker", "state": {"terminated": {"finishedAt": "2000-01-01T00:00:00Z"}}}]}}]}`
+	got, err := l.List(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, want := range []pool.State{pool.Ended, pool.Ended, pool.Running} {
+		if got[i].State != want {
+			t.Errorf("got %+v, want the state %d", got[i], want)
+		}
+	}
+	if want := "DELETE /apis/batch/v1/namespaces/n/jobs/proxy?propagationPolicy=Background"; api.changes != want {
+		t.Errorf("got %q, want %q", api.changes, want)
+	}
+}

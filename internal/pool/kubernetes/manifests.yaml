@@ -1,6 +1,6 @@
 {{define "labels"}}app.kubernetes.io/name: millrace, app.kubernetes.io/instance: {{.Name}}{{end -}}
 {{define "own"}}{{template "labels" .}}, app.kubernetes.io/component: {{if .Coordinator}}coordinator{{else}}pool{{end}}{{end -}}
-{{define "user"}}{runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}{{end -}}
+{{define "user"}}runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, seccompProfile: {type: RuntimeDefault}{{end -}}
 {{define "rights"}}{allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}{{end -}}
 {{define "secrets"}}[{{range $i, $name := .EnvFrom}}{{if $i}}, {{end}}{secretRef: {name: {{quote $name}}}}{{end}}]{{end -}}
 apiVersion: v1
@@ -61,7 +61,10 @@ template:
       - {key: {{quote .}}, operator: Exists, effect: NoSchedule}
       {{- end}}
     {{- end}}
-    securityContext: {{template "user"}}
+    {{- if .DataClaim}}
+    # With an fsGroup, Kubernetes would change the group and the mode of every file on the data volume.
+    {{- end}}
+    securityContext: { {{- template "user"}}{{if not .DataClaim}}, fsGroup: 10001{{end}}}
     containers:
       - name: worker
         image: {{quote .Image}}
@@ -88,7 +91,7 @@ template:
     volumes:
       - {name: home, emptyDir: {}}
       - {name: tmp, emptyDir: {}}
-      - {name: token, secret: {secretName: {{.Name}}-worker, defaultMode: 0440}}
+      - {name: token, secret: {secretName: {{.Name}}-worker, defaultMode: {{if .DataClaim}}0444{{else}}0440{{end}}}} # only this container sees it
       {{- with .DataClaim}}
       - {name: data, persistentVolumeClaim: {claimName: {{quote .}}}}
       {{- end}}
@@ -125,7 +128,7 @@ spec:
     spec:
       serviceAccountName: {{.Name}}
       enableServiceLinks: false
-      securityContext: {{template "user"}}
+      securityContext: { {{- template "user"}}, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
       containers:
         - name: millrace
           image: {{quote .Image}}

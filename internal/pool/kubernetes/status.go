@@ -21,6 +21,7 @@ type (
 	metadata struct {
 		Name, UID, ResourceVersion string
 		CreationTimestamp          time.Time
+		DeletionTimestamp          time.Time // the end of the grace period; zero unless the object is being deleted
 		Labels, Annotations        map[string]string
 	}
 	cause     struct{ Reason, Message string }
@@ -42,11 +43,13 @@ type (
 		}
 	}
 	container struct {
+		Name  string
 		State struct {
 			Waiting    cause
 			Terminated struct {
 				cause
-				ExitCode int
+				ExitCode   int
+				FinishedAt time.Time
 			}
 		}
 	}
@@ -62,9 +65,11 @@ func (j job) allocation(p *pod) pool.Allocation {
 		a.State, a.Reason = pool.Ended, "its pod was deleted"
 	case p == nil:
 		a.State, a.Reason = pool.Pending, noPod
+	case p.isOverdue():
+		a.State, a.Reason = pool.Ended, "its pod was deleted"
 	case p.Status.Phase == "Pending":
 		a.State, a.Reason = pool.Pending, p.whyPending()
-	case p.Status.Phase == "Succeeded", p.Status.Phase == "Failed":
+	case p.Status.Phase == "Succeeded", p.Status.Phase == "Failed", p.outlivesWorker():
 		a.State, a.Reason = pool.Ended, p.whyEnded()
 	default:
 		a.State = pool.Running
@@ -74,6 +79,19 @@ func (j job) allocation(p *pod) pool.Allocation {
 
 func (c condition) endsJob() bool {
 	return c.Status == "True" && slices.Contains([]string{"Complete", "Failed"}, c.Type)
+}
+
+// isOverdue reports whether a deleted pod is past its grace period. On a dead node, it stays Running for ever.
+func (p *pod) isOverdue() bool {
+	end := p.Metadata.DeletionTimestamp
+	return !end.IsZero() && time.Now().After(end)
+}
+
+// outlivesWorker reports whether a pod runs only for other containers, such as a proxy that the site has injected.
+func (p *pod) outlivesWorker() bool {
+	all := p.Status.ContainerStatuses
+	isEndedWorker := func(c container) bool { return c.Name == workerContainer && !c.State.Terminated.FinishedAt.IsZero() }
+	return p.Status.Phase == "Running" && len(all) > 1 && slices.ContainsFunc(all, isEndedWorker)
 }
 
 func (p *pod) containers() []container {

@@ -126,7 +126,7 @@ func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation 
 	switch bySlurm, hasEnded := endedStates[state]; {
 	case state == "PENDING" && reason == "None":
 		a.State = pool.Pending
-	case state == "PENDING":
+	case state == "PENDING", strings.HasSuffix(state, "_HOLD"): // held, as after the end of its reservation
 		a.State, a.Reason = pool.Pending, reason
 	case !hasEnded:
 		a.State = pool.Running

@@ -112,6 +112,9 @@ two lines|PENDING|None
 	if !slices.Equal(got, want) {
 		t.Errorf("got  %v\nwant %v", got, want)
 	}
+	if a := l.allocation("9", "p-g", "RESV_DEL_HOLD", "ReservationDeleted"); a.State != pool.Pending {
+		t.Errorf("a held job: %+v", a)
+	}
 	if a := l.allocation("9", "p-g", "FAILED", "NonZeroExitCode"); !strings.Contains(a.Reason, "XDG_STATE_HOME") {
 		t.Errorf("without a log: %q", a.Reason)
 	}

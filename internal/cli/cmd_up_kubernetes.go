@@ -112,11 +112,6 @@ func checkManifests(o *upOptions, m kubernetes.Manifests) error {
 	if i := slices.IndexFunc(podsOwnFlags, o.cmd.Flags().Changed); i >= 0 {
 		return usage("--%s has no effect on Kubernetes, where the pod has its own ports and keys: leave it out", podsOwnFlags[i])
 	}
-	for _, root := range o.worker.DataRoots {
-		if err := location.Check(strings.TrimSuffix(root, ":ro")); err != nil { // it may hold a key
-			return usage("--data-root %s: %w", location.Redacted(root), err)
-		}
-	}
 	switch store := o.coordinator.config.Store; {
 	case m.Image == "":
 		return usage("--image is missing: name a container image with millrace. To build one: make image IMAGE=NAME")

@@ -142,6 +142,10 @@ func TestUpFlags(t *testing.T) {
 		{"--server=other", "", "", ""},
 		{"--allow-command=wc", "anna", "--allow-command=wc", ""},
 		{"--slots=2 --data-root=.:ro --data-root=s3://b/c --label=a=b", "", "--data-root=HERE:ro,s3://b/c --label=a=b --slots=2", ""},
+		{"--data-root=s3://b?region=eu:ro --allow-connect=h:1=PASS", "", "--data-root=s3://b?region=eu:ro --allow-connect=h:1=PASS", ""},
+		{flags: "--store=s3://a:key@b", fault: "--store"},
+		{flags: "--data-root=s3://b?secret=key", fault: "--data-root"},
+		{flags: "--allow-connect=postgres://a:key@h", fault: "--allow-connect"},
 		{flags: "--name=../x", fault: "--name"},
 		{flags: "--min=3 --max=2", fault: "--min"},
 		{flags: "--max=10001", fault: "at most"},
@@ -161,7 +165,7 @@ func TestUpFlags(t *testing.T) {
 		}
 		o.trust(test.owner)
 		got := strings.Fields(strings.ReplaceAll(strings.Join(o.poolConfig("id").Args, " "), here, "HERE"))
-		if test.fault != "" || !slices.Equal(got, strings.Fields(test.args+" --label=pool=test")) {
+		if test.fault != "" || !slices.Equal(got, strings.Fields(test.args+" --config=/dev/null --label=pool=test")) {
 			t.Errorf("%s: %v", test.flags, got)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/pool"
@@ -127,7 +128,28 @@ func (o *upOptions) finish() error {
 	if i := slices.IndexFunc(unused, o.cmd.Flags().Changed); i >= 0 {
 		return usage("--%s has no effect %s --server: leave it out", unused[i], when)
 	}
-	return o.makePathsAbsolute()
+	return cmp.Or(o.checkPublic(), o.makePathsAbsolute())
+}
+
+// connectRule is the rough form of --allow-connect. The workers check the rest.
+var connectRule = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?$`)
+
+// checkPublic refuses credentials in the options, which go into manifests and onto command lines.
+func (o *upOptions) checkPublic() error {
+	for _, root := range o.worker.DataRoots {
+		if _, _, err := bucket.ParseSettings(strings.TrimSuffix(root, ":ro")); err != nil {
+			return usage("--data-root %s: %w", location.Redacted(root), err)
+		}
+	}
+	if _, _, err := bucket.ParseSettings(o.coordinator.config.Store); err != nil {
+		return usage("--store: %w", err)
+	}
+	for _, rule := range o.worker.AllowConnect {
+		if !connectRule.MatchString(rule) {
+			return usage("--allow-connect: write HOST:PORT, or HOST:PORT=VARIABLE for a password in the workers' environment")
+		}
+	}
+	return nil
 }
 
 // makePathsAbsolute resolves the workers' paths here, because they start in another folder.
@@ -179,6 +201,10 @@ func (o *upOptions) args(names ...[]string) (args []string) {
 	return args
 }
 
+// workerArgs returns the workers' settings. They read no config file, whose section for workers could give
+// jobs more access than `up` has announced.
+func (o *upOptions) workerArgs() []string { return append(o.args(upWorkerFlags), "--config=/dev/null") }
+
 func (o *upOptions) poolConfig(id string) pool.Config {
 	kind := &pb.WorkerKind{Labels: map[string]string{api.PoolLabel: o.name}, Slots: uint32(o.worker.Slots)}
 	maps.Copy(kind.Labels, o.worker.Labels)
@@ -191,6 +217,6 @@ func (o *upOptions) poolConfig(id string) pool.Config {
 	}
 	return pool.Config{
 		Name: o.name, ID: id, Launcher: o.cmd.Name(), Kind: kind, Min: o.min, Max: o.max, Hosts: o.hosts, IdleExit: o.idleExit,
-		Args: append(o.args(upWorkerFlags), "--label="+api.PoolLabel+"="+o.name),
+		Args: append(o.workerArgs(), "--label="+api.PoolLabel+"="+o.name),
 	}
 }

@@ -64,9 +64,6 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	if err := s.server.keeper.Bans().Check(identity.Peer{Name: r.GetName()}); err != nil {
 		return nil, err
 	}
-	if reason := s.server.config.NoClientTokens; reason != "" && slices.Contains(r.GetRoles(), string(identity.Client)) {
-		return nil, api.Errorf(api.Forbidden, "%s", reason)
-	}
 	keys, err := s.gossipKeys()
 	if err != nil {
 		return nil, api.AsError(err)

@@ -61,8 +61,6 @@ type Config struct {
 	LeaseKeyFile string
 	// ShareStore lets workers open the store themselves although there is TLS.
 	ShareStore bool
-	// NoClientTokens is the reason to refuse tokens with the role client. If it is empty, they are signed.
-	NoClientTokens string
 	// GossipProfile is lan, wan or local; chosen from the address when empty.
 	GossipProfile string
 	// Insecure allows addresses beyond loopback without TLS or a gossip key.

@@ -86,6 +86,7 @@ func (a *app) up(ctx context.Context, o *upOptions, open openLauncher) error {
 // upCluster is the cluster that a pool serves.
 type upCluster struct {
 	conn     *connection
+	user     string       // the name in the certificate of conn
 	owner    string       // the user who has started it with `up`; empty for any other cluster
 	renew    func() error // renews the certificate of conn if that is due
 	greeting string       // printed when the pool starts
@@ -112,7 +113,7 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 		if slices.ContainsFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.GetName() == o.name }) {
 			return usage("the cluster already has a pool named %s: choose another --name, or wait two minutes if that pool was killed", o.name)
 		}
-		c := upCluster{conn: conn, greeting: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server)}
+		c := upCluster{conn: conn, user: keeper.Name(), greeting: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server)}
 		c.renew = func() error { return a.withConnection(ctx, new(given), func(*connection) error { return nil }) }
 		if o.client.isOwn {
 			c.owner = keeper.Name()
@@ -139,6 +140,12 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 		defer closer.Close()
 	}
 	o.trust(c.owner)
+	if w := o.worker; len(w.OnlyFor) == 0 {
+		if exposure := o.exposure(c.conn.tls.Key, site.folder); exposure != "" {
+			w.OnlyFor = []string{cmp.Or(w.Owner, c.user)}
+			logger.Warn(fmt.Sprintf("the pool is only for %s, because %s; to share it, give a narrower folder", w.OnlyFor[0], exposure))
+		}
+	}
 	config := o.poolConfig(site.id)
 	config.Say = func(line string) {
 		fmt.Fprintf(a.stderr, "%s %s\n", time.Now().Format(time.TimeOnly), view.PlainLines(line))

@@ -110,7 +110,7 @@ func TestUpContinuesJobsOnAnotherPort(t *testing.T) {
 	if first.facts["id"] != second.facts["id"] {
 		t.Errorf("the pool was %v, and is %v", first.facts, second.facts)
 	}
-	w.want(w.run("", "token", "create", "--role=client", "--name=ben"), 1, "", "can read its keys")
+	w.want(w.asGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--function=upper", "a"), 1, "", "--only-for") // its root holds the keys
 }
 
 func TestUpKeepsTheSavedLogin(t *testing.T) {
@@ -167,6 +167,27 @@ func TestUpFlags(t *testing.T) {
 		got := strings.Fields(strings.ReplaceAll(strings.Join(o.poolConfig("id").Args, " "), here, "HERE"))
 		if test.fault != "" || !slices.Equal(got, strings.Fields(test.args+" --config=/dev/null --label=pool=test")) {
 			t.Errorf("%s: %v", test.flags, got)
+		}
+	}
+}
+
+func TestUpFindsPrivateFilesThatJobsCanReach(t *testing.T) {
+	for flags, want := range map[string]string{
+		"--data-root=/d,s3://b --store=s3://b/s": "",
+		"--data-root=/h:ro":                      "/h/key",
+		"--data-root=/d --store=/d/s":            "/d/s",
+		"--data-root=/d --temp-dir=/d":           "/d",
+		"--data-root=/b":                         "/b/launcher",
+		"--data-root=/b:ro --allow-read=/h":      "",
+		"--allow-read=/h --allow-command=wc":     "/h/key",
+	} {
+		o := addUpFlags(&cobra.Command{Use: "test"})
+		if err := o.cmd.ParseFlags(strings.Fields(flags)); err != nil {
+			t.Fatal(err)
+		}
+		o.script = "/b/launcher"
+		if _, got, _ := strings.Cut(o.exposure("/h/key"), " holds "); got != want {
+			t.Errorf("%s exposes %q, want %q", flags, got, want)
 		}
 	}
 }

@@ -60,7 +60,7 @@ const workerExample = `  # Join a coordinator on this machine
 
 var workerGroups = []flagGroup{
 	{"Join a cluster", []string{"join", "token", "name", "label", "zone"}},
-	{"Give jobs access", []string{"data-root", "allow-command", "owner", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox"}},
+	{"Give jobs access", []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox"}},
 	{"Limit resources", []string{"slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir"}},
 	{"Leave", []string{"idle-exit", "until", "drain-within"}},
 	{"Addresses", []string{"gossip", "advertise", "gossip-profile"}},
@@ -108,6 +108,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro for reading only")
 	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
 	f.Text(&c.Owner, "owner", "user", "", "let this user's jobs run any program; without --allow-command, other users run none, and --sandbox defaults to auto")
+	f.List(&c.OnlyFor, "only-for", "user", "all users", "run only this user's jobs")
 	f.List(&c.AllowConnect, "allow-connect", "address", "", "let jobs connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; * for all")
 	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
 	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")

@@ -9,7 +9,6 @@ import (
 	"net"
 	"os"
 	"slices"
-	"strings"
 	"syscall"
 
 	"github.com/millrace/millrace/coordinator/server"
@@ -47,7 +46,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 		served <- abandonAfter(serving, coordinatorStopTimeout, func() error { return s.Run(serving) })
 	}()
 	err = run(ctx, upCluster{
-		conn: &connection{client, at.Local, folder.operator()}, owner: o.owner(), greeting: ownGreeting(o, folder, at),
+		conn: &connection{client, at.Local, folder.operator()}, user: o.owner(), owner: o.owner(), greeting: ownGreeting(o, folder, at),
 		renew: func() error { return identity.RenewOwn(folder.operator(), identity.AuthorityIn(folder.keys()).Key) },
 	})
 	client.Close()
@@ -79,12 +78,6 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 	}
 	c.Version, c.Logger, c.OpenStore = Version, logger, open.Store
 	c.Store, c.ShareStore = cmp.Or(c.Store, folder.path("store")), true // workers with the same home can read it anyway
-	exposesKeys := func(root string) bool { return isInFolder(folder.operator().Key, strings.TrimSuffix(root, ":ro")) }
-	if i := slices.IndexFunc(o.worker.DataRoots, exposesKeys); i >= 0 {
-		c.NoClientTokens = fmt.Sprintf("this cluster can't be shared, because every job can read its keys in the data root %s: "+
-			"start it with a narrower --data-root", o.worker.DataRoots[i])
-		logger.Warn(c.NoClientTokens)
-	}
 
 	host, port, _ := net.SplitHostPort(c.Listen) // finish has checked it
 	choices := [][2]string{{port, portOf(c.Gossip)}}

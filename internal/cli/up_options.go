@@ -33,7 +33,7 @@ var poolName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,28}[a-z0-9])?$`)
 // The flags of `up`. It borrows the definitions of the worker's and the coordinator's.
 var (
 	upPoolFlags   = []string{"min", "max", "idle-exit", "name"}
-	upWorkerFlags = []string{"data-root", "allow-command", "owner", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox",
+	upWorkerFlags = []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox",
 		"label", "zone", "slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir", "drain-within"}
 	upCoordinatorFlags = []string{"listen", "advertise", "store", "keep-for", "quota", "metrics"}
 
@@ -59,6 +59,7 @@ type upOptions struct {
 
 	// These fields have no flag.
 	hosts        []string // see pool.Config.Hosts
+	script       string   // the path of the user's launcher
 	keepsWorkers bool     // the workers go on when the command ends, because a successor takes them over
 }
 
@@ -78,10 +79,11 @@ func addUpFlags(cmd *cobra.Command) *upOptions {
 	f.AddFlagSet(groupOf(worker, upWorkerFlags))
 	f.AddFlagSet(groupOf(coordinator, upCoordinatorFlags))
 	for name, text := range map[string]string{
-		"owner":   "you, on your own cluster without --allow-command",
-		"sandbox": "auto if only the owner runs programs, else on",
-		"listen":  sharedListen + ", or a free port",
-		"store":   "a folder in $XDG_STATE_HOME/millrace/up",
+		"owner":    "you, on your own cluster without --allow-command",
+		"only-for": "you if jobs can reach your keys, else all users",
+		"sandbox":  "auto if only the owner runs programs, else on",
+		"listen":   sharedListen + ", or a free port",
+		"store":    "a folder in $XDG_STATE_HOME/millrace/up",
 	} {
 		describeDefault(f.Lookup(name), text)
 	}

@@ -70,6 +70,8 @@ type Config struct {
 	AllowCommands command.Allowed
 	// Owner is a user whose jobs may run any program; empty for none.
 	Owner string
+	// OnlyFor lists the users whose jobs the worker runs; empty for all.
+	OnlyFor []string
 	// Programs configures their sandbox. If it is nil, they run with all rights of the worker's user.
 	Programs *box.Config
 	// PythonEnvs has the folder or the interpreter of each Python environment that jobs may use, by name.

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -13,6 +14,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 )
+
+// checkUser refuses the job of a user whom the worker doesn't serve.
+func (a *Agent) checkUser(job *pb.JobContext) error {
+	if users := a.config.OnlyFor; len(users) > 0 && !slices.Contains(users, job.GetUser()) {
+		return processor.Unable("this worker is only for %s, and the job belongs to %s (--only-for)", strings.Join(users, ", "), job.GetUser())
+	}
+	return nil
+}
 
 // offered returns the programs that at least one user may run.
 func (a *Agent) offered() command.Allowed {

@@ -12,6 +12,9 @@ import (
 // verify checks a lease's steps and files against the job's spec. They come from the
 // worker that planned the job, which this worker does not trust.
 func (a *Agent) verify(ctx context.Context, lease *pb.Lease, job *pb.JobContext) error {
+	if err := a.checkUser(job); err != nil {
+		return err
+	}
 	scope, err := a.verifyContext(ctx, job)
 	if err != nil {
 		return err

@@ -44,6 +44,7 @@ func (c Config) check() error {
 	require(ok || c.Gossip == "", "gossip on %q: it must be HOST:PORT, an IPv6 address in brackets, the port up to 65535 (--gossip)", c.Gossip)
 	faults = append(faults, c.checkName())
 	require(c.Owner == "" || c.hasTLS(), "--owner needs --token or a certificate: without TLS, every caller can claim that name")
+	require(len(c.OnlyFor) == 0 || c.hasTLS(), "--only-for needs --token or a certificate: without TLS, every caller can claim those names")
 
 	require(len(c.Labels) <= api.MaxLabels, "%d labels: a worker has at most %d (--label)", len(c.Labels), api.MaxLabels)
 	for name, value := range c.Labels {

@@ -79,6 +79,8 @@ type Config struct {
 	AllowCommands []string
 	// Owner is a user whose jobs may run any program; empty for none.
 	Owner string
+	// OnlyFor lists the users whose jobs the worker runs; empty for all.
+	OnlyFor []string
 	// Programs configures the sandbox of those programs. The worker's private key and gossip keys
 	// are hidden from them. With TLS or a token, the sandbox defaults to box.On.
 	Programs box.Config

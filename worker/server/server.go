@@ -136,7 +136,7 @@ func (s *Server) makeAgent() (err error) {
 		Labels: c.Labels, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,
 		Roots: s.roots, AllowCommands: c.AllowCommands, Owner: c.Owner, Programs: &programs, Functions: c.Functions, DrainWithin: c.DrainWithin,
 		Dial: s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
-		IdleExit: c.IdleExit, Until: c.Until,
+		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor,
 	})
 	return err
 }

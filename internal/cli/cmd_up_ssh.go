@@ -51,7 +51,7 @@ func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOption
 	if err != nil {
 		return nil, failed(err)
 	}
-	if err := launcher.Check(ctx, o.args(upWorkerFlags)); err != nil {
+	if err := launcher.Check(ctx, o.workerArgs()); err != nil {
 		launcher.Close()
 		return nil, a.stopError(ctx, err)
 	}

@@ -6,12 +6,25 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store/remote"
 )
 
 // HostService is WorkerService for the hosts that help Config.Planner. A host can't change a plan, which the
 // planner would carry out. Check sees each request first, and may refuse it.
 func (c *Coordinator) HostService(check func(context.Context, *pb.SessionRequest) error) pb.WorkerServiceServer {
 	return &hostService{c.WorkerService(), check}
+}
+
+// PermitHost authorizes a host's call of StoreService, like that of a worker in a secured cluster.
+func (c *Coordinator) PermitHost(ctx context.Context, op remote.Op, object string, lease *pb.LeaseProof) error {
+	if !c.sealer(ctx, lease.GetWorker()).valid(lease) {
+		return api.Errorf(api.Forbidden, "a host needs a lease with a valid seal to %s %s", op, object)
+	}
+	l, err := c.leading(ctx)
+	if err != nil {
+		return err
+	}
+	return l.permitLease(ctx, lease, op, object)
 }
 
 type hostService struct {

@@ -24,20 +24,25 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 	case err != nil:
 		return err
 	case peer.Has(identity.Worker) && c.sealer(ctx, lease.GetWorker()).valid(lease):
-		answer := make(chan error, 1)
-		if err := l.post(ctx, func() { answer <- l.leaseCovers(lease, op, object) }); err != nil {
-			return clientError(err)
-		}
-		select { // not ask, which would wait for the log
-		case err := <-answer:
-			return err
-		case <-l.ctx.Done():
-			return clientError(context.Cause(l.ctx))
-		}
+		return l.permitLease(ctx, lease, op, object)
 	case op == remote.Read && peer.Has(identity.Client):
 		return l.permit(ctx, plan.JobID(output.JobOf(object)), toRead)
 	}
 	return api.Errorf(api.Forbidden, "%s needs a lease with a valid seal to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
+}
+
+// permitLease runs leaseCovers in the owner.
+func (l *leader) permitLease(ctx context.Context, lease *pb.LeaseProof, op remote.Op, object string) error {
+	answer := make(chan error, 1)
+	if err := l.post(ctx, func() { answer <- l.leaseCovers(lease, op, object) }); err != nil {
+		return clientError(err)
+	}
+	select { // not ask, which would wait for the log
+	case err := <-answer:
+		return err
+	case <-l.ctx.Done():
+		return clientError(context.Cause(l.ctx))
+	}
 }
 
 // leaseCovers returns an error unless a sealed lease allows an operation on an object.

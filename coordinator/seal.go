@@ -24,7 +24,7 @@ type leaseRef interface {
 // sealer seals and checks the leases of one worker. Grants are not in the log, so the
 // seal is a new leader's only evidence that the worker was granted a lease.
 type sealer struct {
-	keys        func() [][]byte // nil without TLS: every lease is valid
+	keys        func() [][]byte // if nil, every lease is valid
 	certificate string          // the name in the worker's certificate
 	worker      string
 }

@@ -19,7 +19,7 @@ import (
 // the command. The test and its hosts share $HOSTS. The login first runs the script $HOSTS/NAME/login.
 const standInSSH = `#!/bin/sh
 while [ $# -gt 2 ]; do shift; done
-export HOST=$1 PATH="$HOSTS/$1:$PATH" hidden="$PWD"
+export TZ=UTC HOST=$1 PATH="$HOSTS/$1:$PATH" hidden="$PWD"
 cd /
 [ ! -f "$HOSTS/$1/login" ] || . "$HOSTS/$1/login"
 exec unshare --map-root-user --mount sh -c 'mount -t tmpfs none "$hidden" && mount -t tmpfs none "$TMPDIR" && TMPDIR=$HOSTS/tmp exec sh'
@@ -75,7 +75,9 @@ var hostsInput = map[string]string{
 func TestRunSSHIsLikePlainRun(t *testing.T) {
 	t.Parallel()
 	for name, script := range map[string]string{
-		"paths":  `run --command 'awk -f count.awk {}' in`,
+		"paths": `run --command 'awk -f count.awk {}' in`,
+		"surroundings": `cp upper.sh 'in/up per'; ln -s in/sub out; cd out; export TZ=Asia/Kathmandu
+			run --shell --command '"../up per"; date +%z' *.csv; cd ..`,
 		"pipe":   `seq 200000 | run --command ./upper.sh --batch-bytes 500KB - | cksum`,
 		"names":  `mkdir out; echo old >out/old; run --command ./upper.sh in -o out --overwrite --output-name '{dir}/{stem}.txt'; grep -r . out | sort`,
 		"Go":     `run --function words --format lines in | sort`,
@@ -123,6 +125,8 @@ func TestRunSSHNamesHostsThatFail(t *testing.T) {
 		t.Errorf("failed jobs have left %v", left)
 	}
 	w.want(w.run("run", "--ssh", "a", "--follow", "--command", "cat", "in"), 2, "", "--ssh can't follow")
+	w.write("model/\xe9", "")
+	w.want(w.run("run", "--ssh", "a", "--upload-file", "model", "--command", "cat", "in"), 2, "", "its name is not UTF-8")
 	w.want(w.run("run", "--ssh=-oProxyCommand=x", "--command", "cat", "in"), 2, "", "begins with -")
 }
 

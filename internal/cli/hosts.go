@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/pool/ssh"
 	"github.com/millrace/millrace/internal/runner"
@@ -31,6 +32,7 @@ func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 	if o.Hosts, err = ssh.ParseHosts(o.hosts); err != nil {
 		return usage("--ssh: %w", err)
 	}
+	o.TimeZone = jobflags.LocalTimeZone()
 	o.HostArgs = []string{"--label=" + hostLabel + "=yes"}
 	if o.Slots > 0 {
 		o.HostArgs = append(o.HostArgs, fmt.Sprint("--slots=", o.Slots))

@@ -155,6 +155,8 @@ func Start(config Config) (*Cluster, error) {
 	coordinatorConfig.RetainBytes, coordinatorConfig.Continues = config.RetainBytes, config.Continues
 	if config.Origin != nil {
 		coordinatorConfig.Planner, coordinatorConfig.Lease = workerName, hostLease
+		keys := [][]byte{[]byte(rand.Text())} // without seals, a host could answer for the commit
+		coordinatorConfig.LeaseKeys = func() [][]byte { return keys }
 	}
 	if config.Store != nil {
 		c.persist(&coordinatorConfig)

@@ -26,7 +26,9 @@ func Describe(path string, info fs.FileInfo) *rpc.File {
 
 // open opens a file if it belongs to the job.
 func (s *Server) open(path string) (*os.File, error) {
-	if !s.programs[path] && !slices.ContainsFunc(s.config.Inputs(), func(in *source.Scope) bool { return in.Contains(path) }) {
+	if spelling, ok := s.config.Programs[path]; ok {
+		path = spelling
+	} else if !slices.ContainsFunc(s.config.Inputs(), func(in *source.Scope) bool { return in.Contains(path) }) {
 		return nil, status.Error(codes.PermissionDenied, "it is not a file of the job")
 	}
 	var anywhere *roots.Roots // unlike os.Open, it refuses pipes and devices

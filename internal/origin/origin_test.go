@@ -126,6 +126,14 @@ func TestHostCantMakeTheOriginWork(t *testing.T) {
 	}
 }
 
+func TestHostNeedsALeaseForTheStore(t *testing.T) {
+	_, conn, _ := connect(t)
+	_, err := pb.NewStoreServiceClient(conn).DeleteObject(t.Context(), &pb.DeleteObjectRequest{Name: "jobs/1/files/list"})
+	if status.Code(err) != codes.PermissionDenied {
+		t.Errorf("delete the planner's list of files: %v", err)
+	}
+}
+
 func TestCopyLastsWhileItIsUsedOrChanged(t *testing.T) {
 	c, _, dir := connect(t)
 	file, err := c.Stat(t.Context(), dir+"/a.txt")

@@ -37,7 +37,10 @@ type Config struct {
 	Logger *slog.Logger
 	// Setup has the settings that all hosts share.
 	Setup *rpc.GetSetupResponse
-	// Inputs returns the files of the job's source and tables. A host can read only these and Setup.Programs.
+	// Programs has the user's spelling for each path in Setup.Programs. The two name different files if ".."
+	// follows a symbolic link.
+	Programs map[string]string
+	// Inputs returns the files of the job's source and tables. A host can read only these and Programs.
 	Inputs func() []*source.Scope
 	// Output gets the standard error of programs. It may be nil.
 	Output func(*pb.LogEntry)
@@ -52,7 +55,6 @@ type Server struct {
 	rpc.UnimplementedOriginServiceServer
 	config      Config
 	coordinator *coordinator.Coordinator
-	programs    map[string]bool // by path
 	grpc        *grpc.Server
 	workers     *ssh.Workers
 	serving     sync.WaitGroup
@@ -89,17 +91,14 @@ func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *S
 }
 
 func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *Server {
-	s := &Server{config: config, coordinator: c, programs: map[string]bool{}}
+	s := &Server{config: config, coordinator: c}
 	for i, h := range config.Hosts {
 		s.hosts = append(s.hosts, &host{Host: h, worker: h.ShortName(i)})
-	}
-	for _, file := range config.Setup.GetPrograms() {
-		s.programs[file.GetPath()] = true
 	}
 	s.grpc = grpc.NewServer(grpc.MaxRecvMsgSize(api.MaxMessageBytes), grpc.MaxConcurrentStreams(maxCalls), grpc.WaitForHandlers(true))
 	rpc.RegisterOriginServiceServer(s.grpc, s)
 	pb.RegisterWorkerServiceServer(s.grpc, c.HostService(s.checkRequest))
-	remote.Register(s.grpc, objects, func(context.Context, remote.Op, string, *pb.LeaseProof) error { return nil }) // it has only this job
+	remote.Register(s.grpc, objects, c.PermitHost)
 	return s
 }
 

@@ -48,7 +48,7 @@ func RunHost(ctx context.Context, config agent.Config) error {
 	})
 }
 
-// enterWorkDir makes programs find their files as they would on the origin.
+// enterWorkDir makes programs find their files and their time zone as they would on the origin.
 func enterWorkDir(ctx context.Context, client *origin.Client) error {
 	if err := client.FetchPrograms(ctx); err != nil {
 		return err
@@ -62,7 +62,7 @@ func enterWorkDir(ctx context.Context, client *origin.Client) error {
 		}
 	}
 	workDir := client.Path(client.Setup.GetWorkDir())
-	return errors.Join(os.Chdir(workDir), os.Setenv("PWD", workDir))
+	return errors.Join(os.Chdir(workDir), os.Setenv("PWD", workDir), os.Setenv("TZ", client.Setup.GetSpec().GetTimeZone()))
 }
 
 // hostConfig makes a host's worker like that of a local run, except that its files are the origin's.

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
+	"unicode/utf8"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -23,7 +25,7 @@ import (
 // runOnHosts is runWith for a job whose batches run on Local.Hosts. The loss of all hosts stops the job like an
 // interruption, so a later run can continue it.
 func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Config) error {
-	setup, err := hostSetup(r.spec, local)
+	setup, programs, err := hostSetup(r.spec, local)
 	if err != nil {
 		return err
 	}
@@ -31,7 +33,7 @@ func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Confi
 	running, giveUp := context.WithCancelCause(ctx)
 	defer giveUp(nil)
 	config.Origin = &origin.Config{
-		Hosts: local.Hosts, Args: local.HostArgs, Logger: local.Logger, Setup: setup, Output: config.ProgramOutput,
+		Hosts: local.Hosts, Args: local.HostArgs, Logger: local.Logger, Setup: setup, Programs: programs, Output: config.ProgramOutput,
 		Inputs: sync.OnceValue(func() []*source.Scope { return inputScopes(ctx, r.spec) }),
 		Notef:  r.notef, Hintf: r.hintf, GiveUp: giveUp,
 	}
@@ -64,21 +66,22 @@ func inputScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Scope)
 	return scopes
 }
 
-// hostSetup returns the settings of a job's hosts.
-func hostSetup(spec *pb.JobSpec, local Local) (*rpc.GetSetupResponse, error) {
+// hostSetup returns the settings of a job's hosts, and origin.Config.Programs.
+func hostSetup(spec *pb.JobSpec, local Local) (*rpc.GetSetupResponse, map[string]string, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
-		return nil, fmt.Errorf("find the working directory: %w", err)
+		return nil, nil, fmt.Errorf("find the working directory: %w", err)
 	}
 	hosts := uint32(len(local.Hosts))
 	share := &pb.Limits{Concurrency: (spec.GetLimits().GetConcurrency() + hosts - 1) / hosts}
 	setup := &rpc.GetSetupResponse{
-		Spec: &pb.JobSpec{Stages: spec.GetStages(), Labels: spec.GetLabels(), Limits: share}, AddSlots: local.AddSlots, WorkDir: workDir,
+		Spec:     &pb.JobSpec{Stages: spec.GetStages(), Labels: spec.GetLabels(), Limits: share, TimeZone: local.TimeZone},
+		AddSlots: local.AddSlots, WorkDir: workDir,
 	}
 	var paths []string
 	for _, path := range local.Files {
 		if err := eachFile(path, func(file string) error { paths = append(paths, file); return nil }); err != nil {
-			return nil, invalid("--upload-file: %v", err)
+			return nil, nil, invalid("--upload-file: %v", err)
 		}
 	}
 	folders := filepath.SplitList(os.Getenv("PYTHONPATH"))
@@ -91,18 +94,31 @@ func hostSetup(spec *pb.JobSpec, local Local) (*rpc.GetSetupResponse, error) {
 	for _, folder := range folders {
 		setup.PythonPath = append(setup.PythonPath, absolute(workDir, folder))
 	}
-	for _, path := range paths {
-		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
-			setup.Programs = append(setup.Programs, origin.Describe(filepath.Clean(absolute(workDir, path)), info))
+	programs := map[string]string{}
+	for _, spelling := range paths {
+		path := filepath.Clean(absolute(workDir, spelling))
+		info, err := os.Stat(spelling)
+		if err != nil || !info.Mode().IsRegular() || programs[path] != "" {
+			continue
 		}
+		if !utf8.ValidString(path) {
+			return nil, nil, invalid("can't send %q to the hosts, because its name is not UTF-8 text: rename the file", path)
+		}
+		programs[path], setup.Programs = spelling, append(setup.Programs, origin.Describe(path, info))
 	}
-	return setup, nil
+	return setup, programs, nil
 }
+
+// quotedWord matches a name that commandWords may cut into pieces, such as "my script.sh".
+var quotedWord = regexp.MustCompile(`"[^"]+"|'[^']+'`)
 
 // namedFiles returns the paths that a stage's program may need: a Python function's file or the words of a command,
 // and the modules that these import from the given folders or their own. A command's absolute paths are the host's.
 func namedFiles(stage *pb.Stage, folders []string) []string {
 	words := commandWords(stage)
+	for _, quoted := range quotedWord.FindAllString(stage.GetCommand(), -1) {
+		words = append(words, quoted[1:len(quoted)-1])
+	}
 	for _, word := range words {
 		if _, value, ok := strings.Cut(word, "="); ok { // as in --config=app.toml
 			words = append(words, value)

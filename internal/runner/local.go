@@ -44,6 +44,8 @@ type Local struct {
 	HostArgs []string
 	// Files are further files and folders that programs need on the hosts.
 	Files []string
+	// TimeZone is this machine's, which programs get on the hosts.
+	TimeZone string
 
 	// Store is the folder or bucket URL that keeps the job's progress, so that a later run can continue
 	// the job. If Store is empty, see Args.

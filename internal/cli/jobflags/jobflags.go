@@ -100,7 +100,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 		return nil, err
 	}
 	if spec.GetTimeZone() == "" {
-		spec.TimeZone = localTimeZone()
+		spec.TimeZone = LocalTimeZone()
 	}
 	faults := slices.Concat(api.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), checkOperators("stages", spec.GetStages()))
 	if len(faults) > 0 {

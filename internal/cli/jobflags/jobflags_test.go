@@ -119,7 +119,7 @@ func TestFlagsMeanJobs(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
-		want.TimeZone = localTimeZone()
+		want.TimeZone = LocalTimeZone()
 		if !proto.Equal(got.Spec, want) {
 			t.Errorf("%s:\n got %s\nwant %s", name, prototext.Format(got.Spec), prototext.Format(want))
 		}

@@ -15,9 +15,9 @@ import (
 // zoneInfoFolder precedes the time zone's name in a path such as /usr/share/zoneinfo/Europe/Vienna.
 const zoneInfoFolder = "/zoneinfo/"
 
-// localTimeZone returns the IANA name of this machine's time zone, from TZ or /etc/localtime. It
+// LocalTimeZone returns the IANA name of this machine's time zone, from TZ or /etc/localtime. It
 // returns UTC if it finds no such name.
-func localTimeZone() string {
+func LocalTimeZone() string {
 	name, set := os.LookupEnv("TZ")
 	name = strings.TrimPrefix(name, ":")
 	if !set {

@@ -136,7 +136,9 @@ func TestPoolSSHDeadHostCostsOnlyItsRunningBatch(t *testing.T) {
 	s.hosts.Write("node1", "late", "")
 	s.bothBegin()
 	s.hosts.Write("node2", "data/go", "")
-	s.eventually("its first batch is done", func() bool { return strings.Contains(strings.Join(s.notes("head", "events"), ""), `"batches_done":"1"`) })
+	s.eventually("its first batch is done", func() bool {
+		return strings.Contains(strings.Join(s.notes("head", "events"), ""), `"batches_done":"1"`)
+	})
 	s.eventually("node2 runs its second batch", func() bool { return len(s.notes("node2", "began")) == 2 })
 	s.hosts.Kill("node2")
 	s.waitForLog(p, "node2 is lost")

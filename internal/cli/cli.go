@@ -361,6 +361,15 @@ type habit struct {
 
 // flagsOfOtherTools lists the flags that users know from other tools. The first row that applies counts.
 var flagsOfOtherTools = []habit{
+	{"S sshlogin hosts", "ssh", ""},
+	{"sshloginfile slf hostfile", "ssh", `use --ssh "$(cat FILE)"`},
+	{"basefile bf", "upload-file", ""},
+	{"transfer transferfile tf cleanup", "ssh", "leave it out; --ssh sends the input files, and removes the copies"},
+	{"trc return", "ssh", "--ssh sends the input files, and returns only standard output: save that with -o FOLDER --output-name '{stem}.out'"},
+	{"jobs workers n-workers replicas max-workers max-worker-count maximum maximum-jobs", "idle-exit", "--max N limits the workers, and --min N keeps some without a job"},
+	{"idle-timeout", "idle-exit", ""},
+	{"n namespace context dry-run", "image", "this command only prints manifests, so give that flag to kubectl apply"},
+	{"cores cpu cpus memory gpus", "resources", "use --resources, such as cpu=4,memory=8Gi,nvidia.com/gpu=1"},
 	{"jobs P max-procs", "concurrency", "use -j N (--concurrency)"},
 	{"j jobs", "slots", ""},
 	{"o output", "json", ""},
@@ -451,6 +460,8 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 	switch {
 	case len(args) == 0:
 		return nil
+	case args[0] == "down":
+		return usage(`unknown command "down": stop millrace up with Ctrl-C or kill, which also ends its workers; on Kubernetes, use kubectl delete`)
 	case jobflags.IsQuery(args[0]):
 		return usage(howToQuery)
 	case jobflags.IsSQL(args[0]), jobflags.IsJobFile(args[0]):

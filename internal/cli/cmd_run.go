@@ -242,6 +242,7 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	if o.Incremental && job.OutputFile != "" && job.OutputFile != os.DevNull {
 		return usage("--incremental adds files to its output, so it can't write the one file %s: name a folder, such as -o out/", job.OutputFile)
 	}
+	job.report.onHosts = len(o.Hosts) > 0
 	job.report.overwrite = job.report.overwrite || a.saved.Wrote(job.report.file)
 	ctx, stop := untilHangup(ctx)
 	defer stop()

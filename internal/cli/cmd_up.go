@@ -45,7 +45,12 @@ command adds a pool to a cluster that exists.`,
 		Example: `  millrace up ssh node1 node2 --data-root /data
   millrace up slurm --max 20 --data-root /data -- --time=4:00:00
   millrace up script ./launcher --max 5 --data-root /data`,
-		Args: cobra.NoArgs,
+		Args: func(_ *cobra.Command, args []string) error {
+			if len(args) > 0 {
+				return usage("unknown command %.80q: after up, write ssh, slurm or kubernetes; for PBS, LSF and others, see millrace up script --help", args[0])
+			}
+			return nil
+		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	cmd.AddCommand(a.launchers()...)
@@ -177,6 +182,6 @@ func (a *app) greet(o *upOptions, c upCluster, site poolSite) error {
 	}
 	return a.print("%s  pool      %s, %d to %d workers\n  files     %s\n  programs  %s\nIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
 		c.greeting, o.name, o.min, o.max,
-		cmp.Or(strings.Join(o.worker.DataRoots, ", "), "only with submit --upload (see --data-root)"),
+		cmp.Or(strings.Join(o.worker.DataRoots, ", "), "none: start with --data-root FOLDER, or use submit --upload"),
 		cmp.Or(strings.Join(programs, "; "), "none (see --allow-command)"))
 }

@@ -1,7 +1,10 @@
 package cli
 
 import (
+	"errors"
+
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/millrace/millrace/internal/pool"
 	"github.com/millrace/millrace/internal/pool/slurm"
@@ -32,9 +35,7 @@ The nodes must see this program and your home folder, and reach this machine.`,
 	} {
 		cmd.Flags().Lookup(name).Usage = text
 	}
-	cmd.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		return usage("%w%s\nsbatch's options go after --. See: %s --help", err, suggestFlag(cmd, err), cmd.CommandPath())
-	})
+	cmd.SetFlagErrorFunc(slurmFlagError)
 	cmd.RunE = func(cmd *cobra.Command, options []string) error {
 		logger, flush := a.processLogger()
 		err := slurm.Check(cmd.Context(), options, logger)
@@ -49,3 +50,23 @@ The nodes must see this program and your home folder, and reach this machine.`,
 	}
 	return cmd
 }
+
+// slurmFlagError explains a wrong flag of `up slurm`, which is often one of sbatch, dask-jobqueue or HyperQueue.
+func slurmFlagError(cmd *cobra.Command, err error) error {
+	advice := suggestFlag(cmd, err)
+	if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok {
+		switch unknown.GetSpecifiedName() {
+		case "dry-run":
+			advice = ": leave it out; sbatch checks the options at the start, and without --min no worker starts before a job needs it"
+		case "worker-start-cmd", "job-script-prologue":
+			advice = ": run such commands before millrace up, and pass their variables and folders with --allow-env and --allow-read"
+		case "time", "mem", "memory", "gpus", "cores": // our flags with similar names ask Slurm for nothing
+			advice = sbatchExample
+		default:
+			advice += sbatchExample
+		}
+	}
+	return usage("%w%s\nSee: %s --help", err, advice, cmd.CommandPath())
+}
+
+const sbatchExample = "\nsbatch's options go after --, as in: millrace up slurm --max 20 --data-root . -- --partition=short --time=4:00:00 --cpus-per-task=2 --mem=4G"

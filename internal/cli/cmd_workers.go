@@ -14,7 +14,7 @@ import (
 
 func (a *app) workersCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "workers", Short: "List workers", SuggestFor: []string{"nodes"},
+		Use: "workers", Short: "List workers", SuggestFor: []string{"nodes", "status"},
 		Long: `List workers and their states. SESSION is the worker's connection to the
 coordinator, and GOSSIP is its health as other members see it. If both show that
 a worker is dead, its batches are reassigned immediately.

@@ -4,6 +4,8 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 func TestShellOperatorsNeedAShellOrQuotes(t *testing.T) {
@@ -24,6 +26,28 @@ func TestHabitsOfGNUParallelGetHints(t *testing.T) {
 	}
 	w.want(w.run("", "run", "--delay", "1ms", "--command", "echo", ":::", "a"), 0, "a\n", "--rate")
 	w.want(w.run("a\n", "run", "--command", "cat"), 2, "", "add - ")
+}
+
+func TestHabitsForOtherMachinesGetHints(t *testing.T) {
+	w := newWorld(t, nil)
+	for typed, hint := range map[string]string{
+		"run -S a": "--ssh?", "run --sshloginfile f": "$(cat FILE)", "run --basefile f": "--upload-file",
+		"run --trc f": "--output-name", "run --env A": `A="$A"`, "up ssh n[1-2]": "{1..4}",
+		"up slurm --jobs 2": "--max N", "up slurm --walltime 1": "--time=", "up slurm --dry-run": "leave it out",
+		"up kubernetes -n x": "kubectl apply", "up pbs": "up script", "down": "Ctrl-C",
+	} {
+		w.want(w.run("", strings.Fields(typed)...), 2, "", hint)
+	}
+}
+
+func TestMissingFileOnAHostGetsAHint(t *testing.T) {
+	for _, onHosts := range []bool{false, true} {
+		r := &reporter{options: &reportOptions{onHosts: onHosts}}
+		hint := r.failureHint(&pb.Failure{Detail: "grep: ref.txt: No such file or directory"})
+		if strings.Contains(hint, "--upload-file") != onHosts {
+			t.Errorf("on hosts: %t, hint: %q", onHosts, hint)
+		}
+	}
 }
 
 func TestDryRunOnlyPrints(t *testing.T) {

@@ -109,7 +109,7 @@ func TestUsageErrorsSuggestAFix(t *testing.T) {
 	}{
 		{[]string{"rum"}, "did you mean rm or run?"},
 		{[]string{"job.yaml"}, "millrace run job.yaml"},
-		{[]string{"status"}, "did you mean get?"},
+		{[]string{"status"}, "did you mean get or workers?"},
 		{[]string{"worker", "-j4"}, "did you mean --slots?"},
 		{[]string{"run", "-json", "SELECT 1"}, "did you mean --output-format?"},
 		{[]string{"-c", "SELECT 1"}, "millrace run QUERY"},

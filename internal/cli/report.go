@@ -41,6 +41,7 @@ type reportOptions struct {
 	stats       string
 	deadLetters string
 
+	onHosts   bool // the job runs with --ssh
 	explain   bool
 	format    string // from --output-format; empty to choose automatically
 	file      string // the result file from --output; empty if the result goes to standard output or a folder
@@ -261,6 +262,9 @@ func (r *reporter) showGuesses(job *pb.Job) {
 // bar, each new reason is printed on its own line. The --quiet flag hides these lines, unless the job
 // has --follow.
 func (r *reporter) showWaiting(reason string) {
+	if r.options.onHosts && strings.HasPrefix(reason, "No worker is attached") {
+		reason = "No host is ready"
+	}
 	r.bar.setWaiting(reason)
 	isNew := reason != "" && view.WithoutDurations(reason) != view.WithoutDurations(r.waitText)
 	if r.waitText = reason; isNew && r.shouldExplainWaiting() && !r.bar.enabled {
@@ -371,13 +375,21 @@ func (r *reporter) printOutcome() error {
 	return err
 }
 
+// failureHint is view.FailureHint, but it knows that a host of --ssh lacks most of this machine's files.
+func (r *reporter) failureHint(f *pb.Failure) string {
+	if r.options.onHosts && strings.Contains(f.GetMessage()+f.GetDetail(), "No such file") {
+		return "a host gets only the input and the files that the command names: send others with --upload-file FILE"
+	}
+	return view.FailureHint(f, r.spec)
+}
+
 // printProblems prints the job's failure and its bad records, with advice.
 func (r *reporter) printProblems() {
 	job, stderr := r.summary.GetJob(), r.app.stderr
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		reword := func(message string) string { return r.options.query.WithPlace(jobflags.WithFlagNames(message)) }
 		view.WriteFailure(stderr, "the job", r.live.withoutShown(job.GetFailure()), reword)
-		view.WriteHints(stderr, view.FailureHint(job.GetFailure(), r.spec), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.uploadHint(), r.retryHint())
+		view.WriteHints(stderr, r.failureHint(job.GetFailure()), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.uploadHint(), r.retryHint())
 	}
 	switch {
 	case r.options.quiet && !r.hasBadRecords():

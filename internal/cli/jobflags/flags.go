@@ -165,6 +165,9 @@ func (f *Flags) pairs(name, path, usage string) *jobFlag {
 	all := map[string]string{}
 	return flag(f, name, path, "NAME=VALUE", usage, func(s string) (map[string]string, error) {
 		key, v, ok := strings.Cut(s, "=")
+		if !ok && name == "env" {
+			return nil, fmt.Errorf(`%q is not NAME=VALUE: to pass on your own value, write %[1]s="$%[1]s"`, s)
+		}
 		if !ok || key == "" {
 			return nil, fmt.Errorf("%q is not NAME=VALUE", s)
 		}

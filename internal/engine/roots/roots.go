@@ -60,7 +60,7 @@ type Outside struct {
 func (o *Outside) Error() string {
 	reason := cmp.Or(o.Reason, "lies outside of the folders that this worker serves")
 	if len(o.Folders) == 0 {
-		return o.Path + " can't be used: this worker serves no files (start it with --data-root)"
+		return o.Path + " can't be used: this worker serves no files (start it, or millrace up, with --data-root)"
 	}
 	return fmt.Sprintf("%s %s (--data-root %s)", o.Path, reason, strings.Join(o.Folders, ", "))
 }

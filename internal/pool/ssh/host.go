@@ -28,9 +28,14 @@ type Host struct {
 // hostSyntax admits nothing that ssh takes for an option, or that the shell of a ProxyCommand interprets.
 var hostSyntax = regexp.MustCompile(`^(?:([1-9]\d{0,3})/)?((?:\w[\w.@-]{0,254}@)?(?:\w[\w.+-]{0,254}(?::\d{1,5})?|[[:xdigit:]]{0,4}(?::[[:xdigit:]]{0,4}){2,7}))$`)
 
+// hostComment matches a comment in a file of hosts.
+var hostComment = regexp.MustCompile(`(^|\s)#.*`)
+
 // ParseHosts parses lists of [SLOTS/][USER@]HOST[:PORT], which are separated by commas or white space.
+// A # begins a comment.
 func ParseHosts(lists ...string) ([]Host, error) {
-	words := strings.Fields(strings.ReplaceAll(strings.Join(lists, ","), ",", " "))
+	text := hostComment.ReplaceAllString(strings.Join(lists, "\n"), "")
+	words := strings.Fields(strings.ReplaceAll(text, ",", " "))
 	if len(words) == 0 {
 		return nil, errors.New("name at least one host, such as node1 or ada@node2")
 	}
@@ -44,7 +49,9 @@ func ParseHosts(lists ...string) ([]Host, error) {
 		case strings.HasPrefix(word, "-"):
 			return nil, fmt.Errorf("the host %.80q begins with -: put options for ssh into ~/.ssh/config", word)
 		case word == ":":
-			return nil, errors.New(`the host ":" is not supported: write localhost`)
+			return nil, errors.New(`the host ":" is not supported: write localhost, which needs an ssh login like any other host`)
+		case strings.Index(word, "[") > 0:
+			return nil, fmt.Errorf(`%.80q is not a host: let the shell expand a range, as in "$(echo node{1..4})"`, word)
 		case parts == nil:
 			return nil, fmt.Errorf("%.80q is not a host: write HOST, USER@HOST or HOST:PORT, and 4/HOST for four batches at once", word)
 		case slices.ContainsFunc(hosts, func(h Host) bool { return h.Name == parts[2] }):

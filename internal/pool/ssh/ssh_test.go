@@ -31,7 +31,7 @@ func check(t *testing.T, errs ...error) {
 }
 
 func TestParseHosts(t *testing.T) {
-	hosts, err := ParseHosts("a,4/ada@b.example:2222", "fd00::1\nada@corp@c")
+	hosts, err := ParseHosts("# lab\na,4/ada@b.example:2222 # big, new", "fd00::1\n#off\nada@corp@c")
 	if got := fmt.Sprint(hosts, err); got != "[{a 0} {ada@b.example:2222 4} {fd00::1 0} {ada@corp@c 0}] <nil>" {
 		t.Fatal(got)
 	}

@@ -10,6 +10,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/telemetry"
@@ -142,6 +144,15 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 	workDir, err := os.Getwd()
 	if err != nil {
 		return fmt.Errorf("find the working directory: %w", err)
+	}
+	paths := []string{spec.GetSource().GetFolder(), spec.GetSink().GetFiles().GetFolder()}
+	for _, entry := range spec.GetSource().GetFiles() {
+		paths = append(paths, source.Below(spec.GetSource(), entry))
+	}
+	for _, path := range paths {
+		if err := roots.CheckParents(path); err != nil {
+			return invalid("%v", err)
+		}
 	}
 	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(api.Queries(spec)) > 0 { // their paths stay as they were given
 		s := ensureSource(spec)

@@ -255,6 +255,11 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	if err := w.roots.Check(place); err != nil {
 		return nil, false, outside(place, err)
 	}
+	if w.roots.Plain() { // the check looks outside the data roots
+		if err := roots.CheckParents(place); err != nil {
+			return nil, false, Problemf("%w", err)
+		}
+	}
 	path, err := filepath.Abs(place)
 	if err != nil {
 		return nil, false, unreadable(entry, err)

@@ -119,6 +119,24 @@ func TestListUnreadable(t *testing.T) {
 	}
 }
 
+func TestListRefusesTheParentOfALink(t *testing.T) {
+	tree(t, "a.csv", "real/a.csv", "real/sub/b.csv")
+	if err := os.Symlink("real/sub", "link"); err != nil {
+		t.Skip("no links here:", err)
+	}
+	if got, err := listed(t, "real/../a.csv"); err != nil || len(got) != 1 {
+		t.Errorf("the parent of a folder: got %v, %v", got, err)
+	}
+	if got, err := listed(t, "link/../a.csv"); err == nil {
+		t.Errorf("the parent of a link: got %v", got)
+	}
+	link, _ := filepath.Abs("link")
+	t.Chdir(link)
+	if got, err := listed(t, "../*.csv"); err == nil {
+		t.Errorf("from inside the link: got %v", got)
+	}
+}
+
 func TestListFollowsLinks(t *testing.T) {
 	tree(t, "real/a.csv", "real/sub/b.csv", "other/c.csv")
 	for link, target := range map[string]string{

@@ -1,0 +1,29 @@
+package roots
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/millrace/millrace/internal/location"
+)
+
+// CheckParents fails if `..` follows a symbolic link in a path of this machine, or in the working directory
+// before it. Millrace shortens link/../x to x, whereas the system goes up from the link's target.
+func CheckParents(path string) error {
+	last := strings.LastIndex("/"+path+"/", "/../")
+	if last < 0 || location.IsURL(path) {
+		return nil
+	}
+	parent := path[:last+len("..")]
+	meant, err := os.Stat(parent)
+	if err != nil {
+		return nil // it is a pattern, or missing
+	}
+	shortened, _ := filepath.Abs(parent)
+	if found, err := os.Stat(shortened); err == nil && os.SameFile(meant, found) {
+		return nil
+	}
+	return fmt.Errorf("%s: `..` follows a symbolic link, and so has two meanings: write the path without it, or first run `cd -P .` if you are in the link", path)
+}

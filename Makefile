@@ -46,7 +46,7 @@ buckets: ## Test buckets at full size: 100,000 objects, and a fault at every req
 	LONG_TESTS=1 BUCKET_TESTS=full go test -run Bucket -timeout 0 ./...
 
 pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
-	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 16 -timeout 0 ./cmd/millrace
+	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./cmd/millrace
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./internal/tests/combos -run TestLarge -large=100

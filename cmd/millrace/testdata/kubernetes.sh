@@ -80,7 +80,12 @@ shows '"memory_bytes": "[0-9]{9}"' millrace workers --json || fail "workers offe
 eval "$(sed -n 's/^#   //p' "$1/deploy/prometheus/podmonitors.yaml")" >/dev/null
 grep -sl 'mr1[-]' /proc/[0-9]*/{cmdline,environ} >seen || true # processes may end meanwhile
 [ ! -s seen ] || fail "a token on a command line"
-shows '^440$' stat -L -c %a /var/lib/kubelet/pods/*/volumes/*secret/token/token || fail "the token's mode"
+# Beside a data claim, the token has mode 444, in a container with one user. The node's users can't reach it.
+as_other() { setpriv --reuid 65534 --regid 65534 --clear-groups "$@"; }
+as_other ls /var/lib >seen || fail "the test's own folder hides the tokens"
+for token in /var/lib/kubelet/pods/*/volumes/*secret/token/token; do
+  [ -s "$token" ] && ! as_other cat "$token" >/dev/null 2>&1 || fail "another user can read the token"
+done
 keep_logs
 kill "$forwarder"
 kubectl delete pod millrace-0 >/dev/null
@@ -117,11 +122,13 @@ millrace cancel "$job" >/dev/null
 
 step "a second pool, with an image on a base"
 BASE=$image IMAGE=$image-2 PROGRAM=$(command -v millrace) "$1/scripts/image" >seen 2>&1
-second=(--image "$image-2" --server millrace --name big --owner "$(id -un)" --min 1 --idle-exit 1h)
+second=(--image "$image-2" --server millrace --name big --owner "$(id -un)" --min 1 --idle-exit 1h --data-claim '')
 up "${second[@]}" | apply
 printed secret >/dev/null
 await '^big-' millrace workers
 shows '^2$' millrace submit --wait --quiet --label pool=big --command 'wc -l' s3://lake/1.csv || fail "the second pool"
+worker=$(kubectl get pods -l app.kubernetes.io/instance=millrace-big,app.kubernetes.io/component=worker -o 'jsonpath={.items[0].metadata.uid}')
+shows '^440$' stat -L -c %a /var/lib/kubelet/pods/"$worker"/volumes/*secret/token/token || fail "the token's mode"
 
 step "secrets, and delete"
 keep_logs

@@ -14,6 +14,7 @@ import (
 const (
 	MaxFailureBytes       = 16 << 10
 	MaxDetailBytes        = 8 << 10
+	MaxArgumentBytes      = 64 << 10
 	MaxBadRecords         = 20
 	MaxBadRecordBytes     = 200
 	MaxReasonBytes        = 1 << 10
@@ -69,6 +70,12 @@ func ClipFailure(f *pb.Failure) *pb.Failure {
 		clipped.BadRecords = append(clipped.BadRecords, ClipBadRecord(record))
 	}
 	clipped.Widenings = clipWidenings(f.GetWidenings())
+	if call := f.GetCall(); call != nil {
+		clipped.Call = &pb.PythonCall{Function: Clip(call.GetFunction(), MaxPathBytes)}
+		if len(call.GetArgument()) <= MaxArgumentBytes { // a part would be useless
+			clipped.Call.Argument = call.GetArgument()
+		}
+	}
 	return clipped
 }
 

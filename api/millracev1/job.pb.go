@@ -272,6 +272,8 @@ const (
 	PythonFormat_PYTHON_FORMAT_NUMPY PythonFormat = 2
 	// A pandas.DataFrame.
 	PythonFormat_PYTHON_FORMAT_PANDAS PythonFormat = 3
+	// A polars.DataFrame.
+	PythonFormat_PYTHON_FORMAT_POLARS PythonFormat = 4
 )
 
 // Enum value maps for PythonFormat.
@@ -281,12 +283,14 @@ var (
 		1: "PYTHON_FORMAT_ARROW",
 		2: "PYTHON_FORMAT_NUMPY",
 		3: "PYTHON_FORMAT_PANDAS",
+		4: "PYTHON_FORMAT_POLARS",
 	}
 	PythonFormat_value = map[string]int32{
 		"PYTHON_FORMAT_UNSPECIFIED": 0,
 		"PYTHON_FORMAT_ARROW":       1,
 		"PYTHON_FORMAT_NUMPY":       2,
 		"PYTHON_FORMAT_PANDAS":      3,
+		"PYTHON_FORMAT_POLARS":      4,
 	}
 )
 
@@ -2684,12 +2688,13 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x10COMPRESSION_NONE\x10\x01\x12\x14\n" +
 	"\x10COMPRESSION_GZIP\x10\x02\x12\x14\n" +
 	"\x10COMPRESSION_ZSTD\x10\x03\x12\x15\n" +
-	"\x11COMPRESSION_BZIP2\x10\x04*y\n" +
+	"\x11COMPRESSION_BZIP2\x10\x04*\x93\x01\n" +
 	"\fPythonFormat\x12\x1d\n" +
 	"\x19PYTHON_FORMAT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13PYTHON_FORMAT_ARROW\x10\x01\x12\x17\n" +
 	"\x13PYTHON_FORMAT_NUMPY\x10\x02\x12\x18\n" +
-	"\x14PYTHON_FORMAT_PANDAS\x10\x03*c\n" +
+	"\x14PYTHON_FORMAT_PANDAS\x10\x03\x12\x18\n" +
+	"\x14PYTHON_FORMAT_POLARS\x10\x04*c\n" +
 	"\bExchange\x12\x18\n" +
 	"\x14EXCHANGE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10EXCHANGE_FORWARD\x10\x01\x12\x14\n" +

@@ -1368,7 +1368,9 @@ type Failure struct {
 	Widenings []*Widening `protobuf:"bytes,6,rep,name=widenings,proto3" json:"widenings,omitempty"`
 	// The failed batch read outputs of earlier stages, so it has no records to set aside. Only the
 	// coordinator sets this.
-	AfterSource   bool `protobuf:"varint,7,opt,name=after_source,json=afterSource,proto3" json:"after_source,omitempty"`
+	AfterSource bool `protobuf:"varint,7,opt,name=after_source,json=afterSource,proto3" json:"after_source,omitempty"`
+	// The failed call, if a Python function has failed on one record.
+	Call          *PythonCall `protobuf:"bytes,8,opt,name=call,proto3" json:"call,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1452,6 +1454,69 @@ func (x *Failure) GetAfterSource() bool {
 	return false
 }
 
+func (x *Failure) GetCall() *PythonCall {
+	if x != nil {
+		return x.Call
+	}
+	return nil
+}
+
+// PythonCall is a call of a Python function, for a client that repeats it.
+type PythonCall struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The function, as its stage names it.
+	Function string `protobuf:"bytes,1,opt,name=function,proto3" json:"function,omitempty"`
+	// The record with its types: a pickled list of one record, or an Arrow IPC stream for a function
+	// of batches. Empty if it exceeds 64 KiB.
+	Argument      []byte `protobuf:"bytes,2,opt,name=argument,proto3" json:"argument,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PythonCall) Reset() {
+	*x = PythonCall{}
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PythonCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PythonCall) ProtoMessage() {}
+
+func (x *PythonCall) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PythonCall.ProtoReflect.Descriptor instead.
+func (*PythonCall) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *PythonCall) GetFunction() string {
+	if x != nil {
+		return x.Function
+	}
+	return ""
+}
+
+func (x *PythonCall) GetArgument() []byte {
+	if x != nil {
+		return x.Argument
+	}
+	return nil
+}
+
 // Widening is a wider type for a column whose guessed type can't hold a value.
 type Widening struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1476,7 +1541,7 @@ type Widening struct {
 
 func (x *Widening) Reset() {
 	*x = Widening{}
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1553,7 @@ func (x *Widening) String() string {
 func (*Widening) ProtoMessage() {}
 
 func (x *Widening) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1566,7 @@ func (x *Widening) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Widening.ProtoReflect.Descriptor instead.
 func (*Widening) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Widening) GetColumn() string {
@@ -1570,7 +1635,7 @@ type BadRecord struct {
 
 func (x *BadRecord) Reset() {
 	*x = BadRecord{}
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1582,7 +1647,7 @@ func (x *BadRecord) String() string {
 func (*BadRecord) ProtoMessage() {}
 
 func (x *BadRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1595,7 +1660,7 @@ func (x *BadRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadRecord.ProtoReflect.Descriptor instead.
 func (*BadRecord) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BadRecord) GetFile() string {
@@ -1658,7 +1723,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1670,7 +1735,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1683,7 +1748,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeadLetter) GetFile() string {
@@ -1810,7 +1875,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1822,7 +1887,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1835,7 +1900,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Counters) GetRecordsIn() int64 {
@@ -1921,7 +1986,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +1998,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +2011,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Output) GetKind() OutputKind {
@@ -2036,7 +2101,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2048,7 +2113,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2061,7 +2126,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -2187,7 +2252,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2199,7 +2264,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2212,7 +2277,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -2338,7 +2403,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2350,7 +2415,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2363,7 +2428,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2494,7 +2559,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2506,7 +2571,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2519,7 +2584,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2604,7 +2669,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2616,7 +2681,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2629,7 +2694,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2811,7 +2876,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2823,7 +2888,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2836,7 +2901,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2863,7 +2928,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_v1_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2875,7 +2940,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_v1_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2888,7 +2953,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2933,7 +2998,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_v1_session_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2945,7 +3010,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_v1_session_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2958,7 +3023,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2990,7 +3055,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_v1_session_proto_msgTypes[26]
+	mi := &file_millrace_v1_session_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3002,7 +3067,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[26]
+	mi := &file_millrace_v1_session_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3015,7 +3080,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -3146,7 +3211,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
-	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\"\x85\x02\n" +
+	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\"\xb2\x02\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -3156,7 +3221,12 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vbad_records\x18\x05 \x03(\v2\x16.millrace.v1.BadRecordR\n" +
 	"badRecords\x123\n" +
 	"\twidenings\x18\x06 \x03(\v2\x15.millrace.v1.WideningR\twidenings\x12!\n" +
-	"\fafter_source\x18\a \x01(\bR\vafterSource\"\xb3\x01\n" +
+	"\fafter_source\x18\a \x01(\bR\vafterSource\x12+\n" +
+	"\x04call\x18\b \x01(\v2\x17.millrace.v1.PythonCallR\x04call\"D\n" +
+	"\n" +
+	"PythonCall\x12\x1a\n" +
+	"\bfunction\x18\x01 \x01(\tR\bfunction\x12\x1a\n" +
+	"\bargument\x18\x02 \x01(\fR\bargument\"\xb3\x01\n" +
 	"\bWidening\x12\x16\n" +
 	"\x06column\x18\x01 \x01(\tR\x06column\x12\x18\n" +
 	"\aguessed\x18\x02 \x01(\tR\aguessed\x12\x14\n" +
@@ -3347,7 +3417,7 @@ func file_millrace_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_millrace_v1_session_proto_goTypes = []any{
 	(OutcomeClass)(0),           // 0: millrace.v1.OutcomeClass
 	(LeaseKind)(0),              // 1: millrace.v1.LeaseKind
@@ -3364,30 +3434,31 @@ var file_millrace_v1_session_proto_goTypes = []any{
 	(*Outcome)(nil),             // 12: millrace.v1.Outcome
 	(*Stop)(nil),                // 13: millrace.v1.Stop
 	(*Failure)(nil),             // 14: millrace.v1.Failure
-	(*Widening)(nil),            // 15: millrace.v1.Widening
-	(*BadRecord)(nil),           // 16: millrace.v1.BadRecord
-	(*DeadLetter)(nil),          // 17: millrace.v1.DeadLetter
-	(*Counters)(nil),            // 18: millrace.v1.Counters
-	(*Output)(nil),              // 19: millrace.v1.Output
-	(*SessionResponse)(nil),     // 20: millrace.v1.SessionResponse
-	(*Attached)(nil),            // 21: millrace.v1.Attached
-	(*JobContext)(nil),          // 22: millrace.v1.JobContext
-	(*Overflow)(nil),            // 23: millrace.v1.Overflow
-	(*Lease)(nil),               // 24: millrace.v1.Lease
-	(*Outputs)(nil),             // 25: millrace.v1.Outputs
-	(*Split)(nil),               // 26: millrace.v1.Split
-	(*OutcomeAck)(nil),          // 27: millrace.v1.OutcomeAck
-	(*Revoke)(nil),              // 28: millrace.v1.Revoke
-	nil,                         // 29: millrace.v1.Attach.LabelsEntry
-	nil,                         // 30: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil), // 31: google.protobuf.Duration
-	(*Plan)(nil),                // 32: millrace.v1.Plan
-	(OutputKind)(0),             // 33: millrace.v1.OutputKind
-	(*JobSpec)(nil),             // 34: millrace.v1.JobSpec
-	(*StagePlan)(nil),           // 35: millrace.v1.StagePlan
-	(*Upload)(nil),              // 36: millrace.v1.Upload
-	(*FileList)(nil),            // 37: millrace.v1.FileList
-	(*Fragment)(nil),            // 38: millrace.v1.Fragment
+	(*PythonCall)(nil),          // 15: millrace.v1.PythonCall
+	(*Widening)(nil),            // 16: millrace.v1.Widening
+	(*BadRecord)(nil),           // 17: millrace.v1.BadRecord
+	(*DeadLetter)(nil),          // 18: millrace.v1.DeadLetter
+	(*Counters)(nil),            // 19: millrace.v1.Counters
+	(*Output)(nil),              // 20: millrace.v1.Output
+	(*SessionResponse)(nil),     // 21: millrace.v1.SessionResponse
+	(*Attached)(nil),            // 22: millrace.v1.Attached
+	(*JobContext)(nil),          // 23: millrace.v1.JobContext
+	(*Overflow)(nil),            // 24: millrace.v1.Overflow
+	(*Lease)(nil),               // 25: millrace.v1.Lease
+	(*Outputs)(nil),             // 26: millrace.v1.Outputs
+	(*Split)(nil),               // 27: millrace.v1.Split
+	(*OutcomeAck)(nil),          // 28: millrace.v1.OutcomeAck
+	(*Revoke)(nil),              // 29: millrace.v1.Revoke
+	nil,                         // 30: millrace.v1.Attach.LabelsEntry
+	nil,                         // 31: millrace.v1.Counters.CustomEntry
+	(*durationpb.Duration)(nil), // 32: google.protobuf.Duration
+	(*Plan)(nil),                // 33: millrace.v1.Plan
+	(OutputKind)(0),             // 34: millrace.v1.OutputKind
+	(*JobSpec)(nil),             // 35: millrace.v1.JobSpec
+	(*StagePlan)(nil),           // 36: millrace.v1.StagePlan
+	(*Upload)(nil),              // 37: millrace.v1.Upload
+	(*FileList)(nil),            // 38: millrace.v1.FileList
+	(*Fragment)(nil),            // 39: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
 	4,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
@@ -3395,77 +3466,78 @@ var file_millrace_v1_session_proto_depIdxs = []int32{
 	12, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
 	10, // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
 	3,  // 4: millrace.v1.SessionRequest.permits:type_name -> millrace.v1.Permits
-	29, // 5: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
+	30, // 5: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
 	8,  // 6: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
 	12, // 7: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
 	5,  // 8: millrace.v1.Attach.crash:type_name -> millrace.v1.Crash
-	31, // 9: millrace.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	32, // 9: millrace.v1.Attach.time_left:type_name -> google.protobuf.Duration
 	6,  // 10: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
 	1,  // 11: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
 	7,  // 12: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	31, // 13: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	32, // 13: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	11, // 14: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
 	6,  // 15: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
 	6,  // 16: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
 	1,  // 17: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
 	7,  // 18: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
 	0,  // 19: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	19, // 20: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
-	18, // 21: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	20, // 20: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
+	19, // 21: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
 	14, // 22: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	31, // 23: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	32, // 24: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
-	19, // 25: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
+	32, // 23: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	33, // 24: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	20, // 25: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
 	13, // 26: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
-	31, // 27: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	31, // 28: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	32, // 27: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	32, // 28: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
 	14, // 29: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
-	16, // 30: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	15, // 31: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	14, // 32: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	7,  // 33: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	30, // 34: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	33, // 35: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
-	21, // 36: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
-	22, // 37: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	24, // 38: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	27, // 39: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	28, // 40: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	31, // 41: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	3,  // 42: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
-	7,  // 43: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	31, // 44: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	31, // 45: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	6,  // 46: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
-	6,  // 47: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	34, // 48: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	35, // 49: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	32, // 50: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	36, // 51: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	15, // 52: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	37, // 53: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
-	23, // 54: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
-	6,  // 55: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 56: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 57: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	26, // 58: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	19, // 59: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	31, // 60: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	14, // 61: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	25, // 62: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
-	23, // 63: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
-	31, // 64: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	19, // 65: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
-	38, // 66: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	6,  // 67: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	6,  // 68: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 69: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	20, // 70: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	70, // [70:71] is the sub-list for method output_type
-	69, // [69:70] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	17, // 30: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	16, // 31: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	15, // 32: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
+	14, // 33: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	7,  // 34: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	31, // 35: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	34, // 36: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	22, // 37: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
+	23, // 38: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
+	25, // 39: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	28, // 40: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	29, // 41: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	32, // 42: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	3,  // 43: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
+	7,  // 44: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	32, // 45: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	32, // 46: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	6,  // 47: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
+	6,  // 48: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
+	35, // 49: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	36, // 50: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	33, // 51: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	37, // 52: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	16, // 53: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	38, // 54: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	24, // 55: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
+	6,  // 56: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 57: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 58: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	27, // 59: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	20, // 60: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	32, // 61: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	14, // 62: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	26, // 63: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	24, // 64: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
+	32, // 65: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	20, // 66: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	39, // 67: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	6,  // 68: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	6,  // 69: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 70: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	21, // 71: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	71, // [71:72] is the sub-list for method output_type
+	70, // [70:71] is the sub-list for method input_type
+	70, // [70:70] is the sub-list for extension type_name
+	70, // [70:70] is the sub-list for extension extendee
+	0,  // [0:70] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }
@@ -3475,7 +3547,7 @@ func file_millrace_v1_session_proto_init() {
 	}
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
-	file_millrace_v1_session_proto_msgTypes[15].OneofWrappers = []any{
+	file_millrace_v1_session_proto_msgTypes[16].OneofWrappers = []any{
 		(*DeadLetter_Record)(nil),
 		(*DeadLetter_BinaryRecord)(nil),
 	}
@@ -3485,7 +3557,7 @@ func file_millrace_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_session_proto_rawDesc), len(file_millrace_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -281,6 +281,9 @@ type BadRecord struct {
 	Reason string
 	// Cause is the text reader's error, such as reader.Misfits; nil if a step found the record bad.
 	Cause error
+	// Call and Trace are set if a Python function has failed on the record.
+	Call  *pb.PythonCall
+	Trace string
 }
 
 // Failure is an error with a class. The class decides whether and where the batch is retried.

@@ -13,9 +13,11 @@ def converter(to):
     """Returns the function that converts a table to a format; None for Arrow."""
     global pa
     pa = need("pyarrow", "a function that is called for each batch")
-    if to not in ("numpy", "pandas"):
+    if to not in ("numpy", "pandas", "polars"):
         return None
-    need(to, "--python-format " + to)
+    package = need(to, "--python-format " + to)
+    if to == "polars":
+        return package.from_arrow
     if to == "pandas":
         return pa.Table.to_pandas
     return lambda table: {name: to_numpy(column.combine_chunks()) for name, column in zip(table.column_names, table.columns)}

@@ -1,7 +1,9 @@
 package python
 
 import (
+	"bytes"
 	"io"
+	"slices"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -37,6 +39,8 @@ type records interface {
 	bytes(from, end int) int64
 	place(i int) (file string, offset int64)
 	bad(i int, reason string) *processor.BadRecord
+	// argument returns a record as pb.PythonCall has it.
+	argument(i int) []byte
 	release()
 }
 
@@ -104,6 +108,10 @@ func (p *pickled) bad(i int, reason string) *processor.BadRecord {
 	return p.rows.Bad(p.firstRow+i, reason)
 }
 
+func (p *pickled) argument(i int) []byte {
+	return slices.Concat(p.data[:p.starts[0]], p.data[p.starts[i]:p.starts[i+1]], pickle("e."))
+}
+
 func (p *pickled) release() {
 	if !p.isLines() {
 		p.rows.Release()
@@ -135,6 +143,18 @@ func (s *spans) write(to io.Writer, request uint32, from, end int) error {
 	if err := writeFrame(to, 'T', request); err != nil {
 		return err
 	}
+	return s.writeStream(to, from, end)
+}
+
+func (s *spans) argument(i int) []byte {
+	var stream bytes.Buffer
+	if s.writeStream(&stream, i, i+1) != nil {
+		return nil
+	}
+	return stream.Bytes()
+}
+
+func (s *spans) writeStream(to io.Writer, from, end int) error {
 	stream := command.NewArrowWriter(s.attempt, s.in, s.schema, to)
 	for _, part := range s.all {
 		if first, last := max(from, 0), min(end, part.count); first < last {

@@ -62,11 +62,19 @@ func (t *talk) message(f *fault, where string) string {
 	return fmt.Sprintf("%s failed%s: %s", t.called, where, f.reason)
 }
 
+// failedRecord describes the block's record i, whose call has failed.
+func (t *talk) failedRecord(f *fault, b *block, i int) *processor.BadRecord {
+	bad := b.bad(i, f.reason)
+	bad.Trace, bad.Call = f.traceback, &pb.PythonCall{Function: t.path + ":" + t.name, Argument: b.argument(i)}
+	return bad
+}
+
 // failure converts a fault for the user. bad is its record; nil if that is unknown.
 func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
 	detail := &pb.Failure{Message: t.message(f, ""), Detail: f.printed + f.traceback, ExitStatus: -1}
 	if bad != nil {
 		detail.Message, detail.BadRecords = t.message(f, format.Where(bad.File, bad.Offset)), []*pb.BadRecord{format.ReportOf(bad)}
+		detail.Call = bad.Call
 	}
 	if f.exit != nil {
 		detail.ExitStatus, detail.Signal = f.exit.GetExitStatus(), f.exit.GetSignal()

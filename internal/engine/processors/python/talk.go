@@ -124,7 +124,7 @@ func (t *talk) callEach(b *block, end int) error {
 	}
 	failed := b.next + f.lost
 	if f.lost > 0 && !t.mayRepeat() {
-		return t.failure(f, b.bad(failed, f.reason))
+		return t.failure(f, t.failedRecord(f, b, failed))
 	}
 	t.logFirst(f, b, failed, failed+1)
 	for b.repeats = max(b.repeats, failed); b.next < failed; {
@@ -170,7 +170,7 @@ func (t *talk) settle(b *block, f *fault) error {
 	if f == nil {
 		return err
 	}
-	if bad := b.bad(b.next, f.reason); f.kind == faultBad {
+	if bad := t.failedRecord(f, b, b.next); f.kind == faultBad {
 		err = t.attempt.Skip(bad)
 	} else {
 		err = t.attempt.GiveUp(t.mark(b), bad, t.failure(f, bad))

@@ -105,6 +105,29 @@ class Results:
         return self.sent
 
 
+class Coded(Results):
+    """The results of a module that has a codec: exactly one for each call, of any type. All
+    results of a request become one record, which is much cheaper than a record for each."""
+
+    codec = None  # the module's __millrace_codec__; see docs/reference/functions.md
+
+    def __init__(self, wire, request):
+        super().__init__(wire, request)
+        self.values = []
+
+    def take(self, result):
+        self.values.append(self.codec.encode(result))
+
+    def flush(self):
+        if self.values:
+            self.pickler.dump(self.codec.join(self.values))
+            self.values.clear()
+        return super().flush()
+
+
+SCALARS = frozenset((int, float, bool, type(None)))  # small and immutable, so they wait unencoded
+
+
 def is_number(value):
     """Reports whether a value is one number or bool, also a Decimal or one of numpy's."""
     return hasattr(value, "__float__") and not hasattr(value, "__len__")
@@ -122,11 +145,13 @@ def is_pending(result):
 async def settle(pending, results):
     """Adds the results of a coroutine or an asynchronous generator."""
     result = await pending if hasattr(pending, "__await__") else pending
-    if hasattr(result, "__aiter__"):
+    if not hasattr(result, "__aiter__"):
+        results.take(result)
+    elif Coded.codec:
+        results.take([row async for row in result])
+    else:
         async for row in result:
             results.add(row)
-    else:
-        results.take(result)
 
 
 class TimedOut(BaseException):
@@ -155,11 +180,12 @@ class Serial:
         self.function, _ = load(settings, self.wait)
 
     def serve(self):
+        for_records = (self.call_coded, Coded) if Coded.codec else (self.call_each, Results)
         while True:
             letter, request, arguments = self.wire.receive()
             if not letter:
                 return
-            call, results = (self.call_each, Results) if letter == b"C" else (self.call_once, Tables)
+            call, results = for_records if letter == b"C" else (self.call_once, Tables)
             if self.timeout:  # every call of the request starts within the window
                 _signal.signal(_signal.SIGALRM, interrupt)
                 _signal.setitimer(_signal.ITIMER_REAL, self.timeout + self.window)
@@ -201,6 +227,36 @@ class Serial:
             results.flush()
             return cursor[0], sent + waiting, error
         return cursor[0], results.flush(), None
+
+    def call_coded(self, groups, results):
+        """Is call_each for a module that has a codec."""
+        cursor, now, values, codec = self.cursor, time.monotonic, results.values, results.codec
+        end, size = now() + self.window, 0
+        try:
+            for group in groups:
+                function, records = codec.bind(self.function, pickle.loads(group))
+                for cursor[0], record in enumerate(records, len(values)):
+                    result = function(record)
+                    if type(result) in SCALARS:
+                        values.append(result)
+                    else:
+                        if is_pending(result):
+                            self.wait(settle(result, results))
+                        else:
+                            values.append(codec.encode(result))
+                        size += len(values[-1])
+                        if size >= PIECE:
+                            end = 0
+                    if now() > end:
+                        return self.end_coded(results, None)
+        except BaseException as error:
+            return self.end_coded(results, error)
+        return self.end_coded(results, None)
+
+    def end_coded(self, results, error):
+        if self.timeout:  # the calls are over, and the codec must not be interrupted
+            _signal.signal(_signal.SIGALRM, lambda *_: None)
+        return len(results.values), results.flush(), error
 
     def call_once(self, arguments, results):
         try:
@@ -279,7 +335,9 @@ def load(settings, wait):
     os.environ.pop("PYTHONSAFEPATH", None)  # not meant for the function's subprocesses
     convert = converter(settings["format"]) if settings["batches"] else None
     args = {name: parsed(text) for name, text in settings["args"].items()}
-    owner, name, function = find(run_module(settings), settings["path"], settings["function"])
+    module = run_module(settings)
+    owner, name, function = find(module, settings["path"], settings["function"])
+    Coded.codec = None if settings["batches"] else vars(module).get("__millrace_codec__")
     if isinstance(function, type) and not is_record_type(function):
         if "__call__" not in dir(function):
             raise Refused("the class %s has no method __call__: add one, or name a method, as in %s.predict" % (name, name), "fatal")

@@ -33,7 +33,7 @@ class Shared:
             self.loop.remove_reader(self.wire.source)
             self.ended.set_result(None)
         elif letter != b"X":
-            results = (Results if letter == b"C" else Tables)(self.wire, request)
+            results = (Tables if letter == b"T" else Coded if Coded.codec else Results)(self.wire, request)
             self.tasks[request] = self.loop.create_task(self.answer(request, arguments[0], results))
             self.tasks[request].add_done_callback(lambda _: self.tasks.pop(request))
         elif request in self.tasks:
@@ -41,7 +41,10 @@ class Shared:
 
     async def answer(self, request, argument, results):
         def call():
-            result = self.function(pickle.loads(argument)[0] if type(argument) is bytes else argument)
+            function, records = self.function, pickle.loads(argument) if type(argument) is bytes else [argument]
+            if Coded.codec:
+                function, records = Coded.codec.bind(function, records)
+            result = function(records[0])
             return result if is_pending(result) else results.take(result)
 
         def expire():

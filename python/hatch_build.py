@@ -1,0 +1,42 @@
+"""Puts the millrace program into the wheel.
+
+By default, Go builds the program for this machine. scripts/release sets WHEEL_PROGRAM to a program
+that it has built, and WHEEL_PLATFORM to that program's platform tag.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import sysconfig
+import tempfile
+from pathlib import Path
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+
+class ProgramHook(BuildHookInterface):
+    def initialize(self, version, build_data):
+        clone = Path(self.root).parent
+        self.folder = tempfile.TemporaryDirectory()
+        program = os.environ.get("WHEEL_PROGRAM") or build(clone, Path(self.folder.name, "millrace"))
+        platform = os.environ.get("WHEEL_PLATFORM") or re.sub(r"[-.]", "_", sysconfig.get_platform())
+        build_data["tag"] = f"py3-none-{platform}"
+        build_data["pure_python"] = False
+        build_data["shared_scripts"][str(program)] = "millrace"
+        build_data["extra_metadata"][str(clone / "LICENSE")] = "LICENSE"
+
+    def finalize(self, version, build_data, artifact_path):
+        self.folder.cleanup()
+
+
+def build(clone, program):
+    """Builds the program, and returns its path."""
+    advice = "Install Go and a C++ compiler, or install the wheel of a release, which needs neither."
+    if not shutil.which("go"):
+        raise SystemExit(f"headrace: Go is not on the PATH. {advice}")
+    command = ["go", "build", "-trimpath", "-ldflags=-s -w", "-o", program, "./cmd/millrace"]
+    # Without CGO_ENABLED, a missing compiler would silently give a program without SQL.
+    if subprocess.run(command, cwd=clone, env={**os.environ, "CGO_ENABLED": "1"}).returncode:
+        raise SystemExit(f"headrace: go build failed. {advice}")
+    return program

@@ -1,0 +1,145 @@
+"""Describes how a job ended: its statistics, its bad inputs and its error."""
+
+from __future__ import annotations
+
+import re
+import reprlib
+from collections.abc import Callable
+from typing import Any
+
+# A Restore gets a DeadLetter as JSON; a job's failure is put into the same form. It returns the input, and
+# a function without arguments that repeats the call. It returns None if no Python call has failed.
+Restore = Callable[[dict[str, Any]], tuple[Any, Callable[[], Any] | None] | None]
+
+_brief = reprlib.Repr()
+_brief.maxstring, _brief.maxother, _brief.maxdict = 200, 200, 12
+
+
+def plain(text: str) -> str:
+    """Replaces control characters, with which a worker or a record could take over a terminal."""
+    return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", "?", text)
+
+
+class BadInput:
+    """An input on which a job has failed, or which `max_bad=` has set aside.
+
+    Attributes:
+        error: The error, with its place.
+        trace: The last lines that the function printed, and Python's traceback.
+        file: The file that holds the input.
+        offset: The input's position in that file; -1 if unknown.
+    """
+
+    def __init__(self, letter: dict[str, Any], restore: Restore | None = None) -> None:
+        self.error: str = letter["failure"]["message"]
+        self.trace: str = letter["failure"]["detail"]
+        self.file: str = letter.get("file", "")
+        self.offset = int(letter.get("offset", -1))
+        self._input: Any = letter.get("record")
+        self._repeat: Callable[[], Any] | None = None
+        self._problem: Exception | None = None
+        if "binary_record" in letter:
+            import base64
+
+            self._input = base64.b64decode(letter["binary_record"])
+        try:
+            if restore and (restored := restore(letter)):
+                self._input, self._repeat = restored
+        except Exception as problem:  # an input that is refused must not hide the job's outcome
+            self._problem = problem
+
+    @property
+    def input(self) -> Any:
+        """The function's argument. If no function has failed, it is the record's text."""
+        if self._problem:
+            raise self._problem
+        return self._input
+
+    def replay(self) -> Any:
+        """Repeats the call in this process, where a debugger can follow it, and returns its result."""
+        if self._problem:
+            raise self._problem
+        if not self._repeat:
+            raise ValueError(f"there is no Python call to repeat: {plain(self.error)}")
+        return self._repeat()
+
+    def _shown(self) -> str:
+        return f"<{self._problem}>" if self._problem else _brief.repr(self._input)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_repeat": None}
+
+    def __repr__(self) -> str:
+        return f"BadInput(input={plain(self._shown())}, error={self.error!r})"
+
+
+class Run:
+    """The outcome of a job.
+
+    Attributes:
+        id: The job's ID.
+        records_in: The number of records that were read.
+        records_out: The number of records in the result.
+        seconds: The job's time, including writing the result.
+        bad: The inputs that `max_bad=` has set aside.
+        stats: All statistics, as `millrace run --stats` writes them.
+    """
+
+    def __init__(self, stats: dict[str, Any], bad: list[BadInput]) -> None:
+        job = stats.get("job", {})
+        counters = job.get("stats", {}).get("counters", {})
+        self.id: str = job.get("id", "")
+        self.records_in = int(counters.get("records_in", 0))
+        self.records_out = int(counters.get("records_out", 0))
+        self.seconds = float(stats.get("wall_time", "0").removesuffix("s"))
+        self.bad = bad
+        self.stats = stats
+
+    def __repr__(self) -> str:
+        counts = f"{self.records_in:,} records in, {self.records_out:,} out, {len(self.bad):,} bad"
+        return f"<Run: {counts}, {self.seconds:.1f} s>"
+
+
+class JobError(Exception):
+    """A job has failed, or was refused. The message has Python's own traceback and the input.
+
+    Attributes:
+        run: The statistics and the bad inputs up to the failure.
+        code: The class of the error, such as `FAILED`, `CANCELLED` or `INVALID`.
+        trace: The last lines that the function printed, and Python's traceback; empty if there is none.
+    """
+
+    __module__ = "headrace"
+
+    def __init__(self, message: str, run: Run | None = None, culprit: BadInput | None = None) -> None:
+        super().__init__(plain(message))
+        self.run = run or Run({}, [])
+        self.code: str = self.run.stats.get("error_code", "FAILED")
+        self.trace: str = _failure(self.run).get("detail", "")
+        self._culprit = culprit
+
+    @property
+    def input(self) -> Any:
+        """The input on which the job has failed; None if no single input is to blame."""
+        return self._culprit.input if self._culprit else None
+
+    def replay(self) -> Any:
+        """Repeats the failed call in this process, where a debugger can follow it."""
+        if not self._culprit:
+            raise ValueError("there is no Python call to repeat: the job didn't fail on a single input")
+        return self._culprit.replay()
+
+
+def _failure(run: Run) -> dict[str, Any]:
+    return dict(run.stats.get("job", {}).get("failure", {}))
+
+
+def error_of(run: Run, message: str, hints: list[str], restore: Restore | None) -> JobError:
+    """Builds the error of a failed run."""
+    failure, culprit = _failure(run), None
+    parts = [message, failure.get("detail", "").rstrip()]
+    if failure.get("bad_records") or failure.get("call"):
+        record = (failure["bad_records"] or [{}])[0]
+        culprit = BadInput({**record, "failure": failure}, restore)
+        parts.append(f"input: {culprit._shown()}")
+    return JobError("\n\n".join(filter(None, [*parts, "\n".join(hints)])), run, culprit)

@@ -1,0 +1,87 @@
+"""Reads the program's events and its log while the caller reads the result."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import IO, Any
+
+from . import _progress
+from ._errors import plain
+from ._options import with_option_names
+
+_LOG_LINES = 40  # kept for the error of a program that has crashed
+
+
+class Events:
+    """Shows the events of one job, and collects its outcome."""
+
+    def __init__(self, quiet: bool, trusted: bool) -> None:
+        self.summary: dict[str, Any] | None = None
+        self.letters: list[dict[str, Any]] = []
+        self.hints: list[str] = []  # the advice for a failed job
+        self.log: deque[str] = deque(maxlen=_LOG_LINES)
+        self._quiet, self._trusted = quiet, trusted
+        self._failed = False
+        self._waiting = ""
+        self._progress = _progress.for_caller(quiet)
+        self._threads: list[threading.Thread] = []
+
+    def pipe_to(self, read: Callable[[IO[bytes]], None]) -> IO[bytes]:
+        """Returns a pipe, which a new thread reads with the given method."""
+        reader, writer = os.pipe()
+        thread = threading.Thread(target=read, args=[os.fdopen(reader, "rb")], name="headrace", daemon=True)
+        thread.start()
+        self._threads.append(thread)
+        return os.fdopen(writer, "wb", 0)
+
+    def join(self) -> None:
+        """Waits for the last event, after the program has ended."""
+        for thread in self._threads:
+            thread.join()
+
+    def note(self, text: str, hint: bool = False) -> None:
+        """Prints a message. `quiet=True` hides a hint."""
+        if not (hint and self._quiet):
+            self._progress.print(f"millrace: {plain(with_option_names(text))}")
+
+    def read_log(self, pipe: IO[bytes]) -> None:
+        """Shows the log's warnings. The other lines of standard error repeat the events."""
+        with pipe:
+            for line in pipe:
+                self.log.append(line.decode(errors="replace"))
+                if line.startswith(b"time="):
+                    self._progress.print(plain(self.log[-1].rstrip()))
+
+    def read_events(self, pipe: IO[bytes]) -> None:
+        """Reads up to the last event. A function's own child may keep the pipe open beyond that."""
+        with pipe:
+            while self.summary is None and (line := pipe.readline()).endswith(b"\n"):
+                self._handle(json.loads(line))
+        self._progress.close()
+
+    def _handle(self, event: dict[str, Any]) -> None:
+        match event:
+            case {"progress": job}:
+                self._failed = job["state"] == "JOB_STATE_FAILED"
+                self._progress.update(*_progress.describe(job.get("stats", {})))
+            case {"activity": {"kind": "ACTIVITY_KIND_UPLOADING", "bytes_done": done, "bytes_total": total}}:
+                self._progress.update(int(done) / max(int(total), 1), f"uploading {int(total) / 1e6:,.1f} MB")
+            case {"waiting": {"reasons": [reason, *_]}}:
+                earlier, self._waiting = self._waiting, re.sub(r"\d[\d.hms]*", "", reason)
+                if self._waiting != earlier:  # more than a time or a count has changed
+                    self.note(f"the job waits: {reason}", hint=True)
+            case {"note": {"text": text, "hint": True}} if self._failed:
+                self.hints.append(with_option_names(text))
+            case {"note": {"text": text, "hint": hint}}:
+                self.note(text, hint)
+            case {"program_output": {"text": text}}:
+                self._progress.print(text if self._trusted else plain(text))
+            case {"dead_letter": letter}:
+                self.letters.append(letter)
+            case {"end": summary}:
+                self.summary = summary

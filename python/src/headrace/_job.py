@@ -1,0 +1,101 @@
+"""Runs one job: writes its job file, starts the program, and turns the outcome into a Run or an error."""
+
+from __future__ import annotations
+
+import json
+import weakref
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import IO, Any, Literal
+
+from ._errors import BadInput, JobError, Restore, Run, error_of
+from ._events import Events
+from ._options import Options, to_flags, with_option_names
+from ._program import Process
+
+__all__ = ["Job", "Options", "Run", "Target"]
+
+_NEVER = "876000h"
+
+
+@dataclass(frozen=True)
+class Target:
+    """Where a job runs.
+
+    Attributes:
+        kind: This machine, a cluster, or hosts that ssh reaches.
+        options: The flags of every job, such as `server` or `ssh`. A job's own flags override them.
+        trusted: Whether the workers' pickles may run code in the caller.
+    """
+
+    kind: Literal["local", "cluster", "ssh"] = "local"
+    options: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    trusted: bool = True
+
+
+class Job:
+    """A job. Closing it, dropping it, or the caller's death stops the job and removes its folder.
+
+    Attributes:
+        target: Where the job runs.
+        folder: A private folder. Inputs and tables in it are sent to a cluster.
+        output: The result.
+    """
+
+    def __init__(self, target: Target) -> None:
+        self.target = target
+        self._process = Process()
+        self._close = weakref.finalize(self, self._process.close)
+        self.folder = self._process.folder
+        self.output: IO[bytes] = self._process.output
+
+    def __enter__(self) -> Job:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stops the job if it still runs, and waits until its processes have ended."""
+        self._close()
+
+    def start(self, spec: dict[str, Any], /, *, restore: Restore | None = None, **flags: Any) -> None:
+        """Starts the job of a job file. `wait` calls `restore` for each bad input."""
+        flags = {**self.target.options, **{name: value for name, value in flags.items() if value is not None}}
+        self._restore = restore
+        self._events = events = Events(bool(flags.get("quiet")), self.target.trusted)
+        path = self.folder / "job.json"
+        path.write_text(json.dumps(spec, ensure_ascii=False), encoding="utf-8")
+        if self.target.kind == "cluster":
+            command, flags = "submit", self._for_cluster(spec, flags)
+        else:  # `run --continue` would need the folder, so nothing is saved for it
+            command, flags = "run", {**flags, "save_after": _NEVER, "upload": None}
+        arguments = to_flags({**flags, "quiet": True, "allow_bad": True, "log_format": "text"})
+        with events.pipe_to(events.read_events) as pipe, events.pipe_to(events.read_log) as log:
+            self._process.start([command, *arguments, str(path)], pipe.fileno(), log.fileno())
+
+    def _for_cluster(self, spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, Any]:
+        if flags.pop("store", None):
+            self._events.note("store= is ignored, because a cluster has its own store", hint=True)
+        if self.folder.name in str([spec.get("source"), spec.get("tables"), flags.get("table")]):
+            flags["upload"] = True
+        return {**flags, "wait": True, "cancel_on_interrupt": True}
+
+    def wait(self) -> Run:
+        """Waits for the job's end, and discards any unread output.
+
+        Raises:
+            JobError: The job has failed, or was refused.
+        """
+        status, events = self._process.wait(), self._events
+        events.join()
+        if events.summary is None:
+            how = f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
+            raise JobError(f"the millrace program {how}\n{''.join(events.log)}".rstrip())
+        run = Run(events.summary, [BadInput(letter, self._restore) for letter in events.letters])
+        if status:
+            message = run.stats["error"] or "".join(events.log)
+            if not run.id:  # a job's own error may quote flags of the user's programs
+                message = with_option_names(message.partition("\nSee: ")[0])
+            raise error_of(run, message.replace(f"{self.folder}/", ""), events.hints, self._restore)
+        return run

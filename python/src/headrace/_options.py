@@ -1,0 +1,144 @@
+"""Turns keyword arguments into the program's flags. The program checks their values."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypedDict
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
+_TIMES = ("timeout", "deadline", "delay", "keep", "finish_by")
+
+
+class Options(TypedDict, total=False):
+    """The options of a job. Each is a flag of `millrace run` or `millrace submit`; `--help` explains it.
+
+    `max_bad="1%"` is `--max-bad 1%`. A list repeats its flag, a dict gives `NAME=VALUE` pairs, and `None`
+    leaves the default. A time is a number of seconds, a `timedelta`, or text such as `"5m"`.
+    `quiet=True` hides the progress bar and hints.
+    """
+
+    max_bad: int | str
+    dead_letters: str | os.PathLike[str]
+    retries: int
+    timeout: float | str | timedelta
+    deadline: float | str | timedelta
+    store: str | os.PathLike[str]
+    key: str
+    if_changed: str
+    incremental: bool
+    retry_bad: bool
+    quiet: bool
+    name: str
+    stats: str | os.PathLike[str]
+    env: Mapping[str, str]
+
+    concurrency: int
+    rate: str
+    slots: int
+    gpu_devices: str
+    max_memory: int | str
+    batches: int
+    batch_records: int
+    batch_bytes: int | str
+    batch_files: int
+    partitions: int
+    speculate: bool
+
+    format: str
+    types: str
+    all_text: bool
+    union_by_name: bool
+    encoding: str
+    input_compression: str
+    hive_partitioning: bool
+    hidden: bool
+    time_zone: str
+    record_start: str
+    max_record: int | str
+    table_option: Mapping[str, str]
+    csv_delimiter: str
+    csv_header: bool
+    csv_skip: int
+    csv_quote: str
+    csv_escape: str
+    csv_comment: str
+    csv_null: str | Sequence[str]
+    csv_null_padding: bool
+    csv_decimal: str
+    csv_thousands: str
+    csv_date_format: str
+    csv_timestamp_format: str
+    csv_strict: bool
+
+    output_format: str
+    overwrite: bool
+    append: bool
+    output_name: str
+    partition_by: str | Sequence[str]
+    overwrite_partitions: bool
+    single: bool
+    compression: str
+    row_group_size: int
+
+    upload: bool
+    upload_file: str | Sequence[str]
+    python_interpreter: str
+    python_env: str
+    label: Mapping[str, str]
+    priority: int
+    weight: float
+    keep: float | str | timedelta
+    finish_by: float | str | timedelta
+    user: str
+    pki: str | os.PathLike[str]
+    tls_cert: str | os.PathLike[str]
+    tls_key: str | os.PathLike[str]
+    tls_ca: str | os.PathLike[str]
+
+
+def to_flags(options: Mapping[str, Any]) -> list[str]:
+    """Returns the flags for some options.
+
+    >>> to_flags({"max_bad": "1%", "csv_header": False, "timeout": 1.5, "label": {"a": "b"}, "key": None})
+    ['--max-bad=1%', '--csv-header=false', '--timeout=1.500000s', '--label=a=b']
+    """
+    return [f"--{name.replace('_', '-')}={text}" for name in options for text in _texts(name, options[name])]
+
+
+def _texts(name: str, value: Any) -> Iterator[str]:
+    if isinstance(value, bool):
+        yield str(value).lower()
+    elif isinstance(value, Mapping):
+        yield from (f"{key}={item}" for key, item in value.items())
+    elif isinstance(value, (list, tuple)):
+        for item in value:
+            yield from _texts(name, item)
+    elif isinstance(value, os.PathLike):
+        yield os.fsdecode(value)
+    elif hasattr(value, "total_seconds"):
+        yield f"{value.total_seconds():f}s"
+    elif name in _TIMES and isinstance(value, (int, float)):
+        yield f"{value:f}s"
+    elif value is not None:
+        yield str(value)
+
+
+def with_option_names(advice: str) -> str:
+    """Spells the flags in the program's advice as options.
+
+    >>> with_option_names("use --max-bad N or --overwrite; workers need --data-root")
+    'use max_bad=N or overwrite=True; workers need --data-root'
+    """
+
+    def spell(flag: re.Match[str]) -> str:
+        name = flag[1].replace("-", "_")
+        if not (kind := Options.__annotations__.get(name)):
+            return flag[0]
+        is_switch = "bool" in str(kind) and not flag[2]
+        return f"{name}={'True' if is_switch else (flag[2] or '')[1:]}"
+
+    return re.sub(r"(?:submit )?(?<![\w-])--([a-z][a-z-]+)(=| [A-Z\d'])?", spell, advice)

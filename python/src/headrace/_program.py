@@ -1,0 +1,117 @@
+"""Finds the millrace program, and runs it so that it never outlives the caller."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+_STOP_SECONDS = 20  # the program is killed if it takes longer to stop
+
+# The guard is a shell that cleans up when the caller tells it to, or dies. Its input is the lifeline: a
+# line with the program's process ID, and then a line that is empty unless the program has ended. Its
+# descriptor 1 reads the program's output, which ends when the program does.
+_GUARD = """
+trap '' HUP INT TERM
+read -r pid; read -r ended
+if [ "$pid" ] && [ ! "$ended" ]; then kill "$pid"; command -p cat <&1 >/dev/null; fi
+command -p rm -rf -- "$1"
+"""
+
+
+def find() -> str:
+    """Returns the program: MILLRACE_PROGRAM, the one installed with this package, or the one in PATH."""
+    if named := os.environ.get("MILLRACE_PROGRAM"):
+        if found := shutil.which(named):
+            return found
+        raise FileNotFoundError(f"MILLRACE_PROGRAM is {named!r}, which is not a program: fix or unset it")
+    for folder in _script_folders():
+        if found := shutil.which("millrace", path=folder):
+            return found
+    raise FileNotFoundError("the millrace program is missing: reinstall headrace, or set MILLRACE_PROGRAM")
+
+
+def _script_folders() -> Iterator[str]:
+    packages = Path(__file__).parent.parent
+    if packages.name in ("site-packages", "dist-packages"):  # PREFIX/lib/python3.x/site-packages
+        yield str(packages.parent.parent.parent / "bin")
+    yield str(packages / "bin")  # pip install --target
+    yield os.path.dirname(sys.executable)
+    yield os.environ.get("PATH", os.defpath)
+
+
+_lifelines: set[int] = set()
+
+
+def _forget_lifelines() -> None:
+    """Keeps a forked child from prolonging its parent's jobs."""
+    while _lifelines:
+        os.close(_lifelines.pop())
+
+
+os.register_at_fork(after_in_child=_forget_lifelines)
+
+
+class Process:
+    """One run of the program, with a private folder. Both end at `close`, or when the caller dies."""
+
+    def __init__(self) -> None:
+        self._program, self._owner = find(), os.getpid()
+        self._child: subprocess.Popen[bytes] | None = None
+        self.folder = Path(tempfile.mkdtemp(prefix="headrace-")).resolve()
+        reader, writer = os.pipe()
+        self.output, self._writer = os.fdopen(reader, "rb"), os.fdopen(writer, "wb", 0)
+        guarded, self._lifeline = os.pipe()
+        _lifelines.add(self._lifeline)
+        self._guard = subprocess.Popen(
+            ["/bin/sh", "-c", _GUARD, "headrace-guard", self.folder],
+            stdin=guarded,
+            stdout=self.output,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        os.close(guarded)
+
+    def start(self, arguments: list[str], events: int, log: int) -> None:
+        """Starts the program, which writes its events and its standard error to the given descriptors."""
+        with self._writer:
+            self._child = subprocess.Popen(
+                [self._program, arguments[0], f"--events=/dev/fd/{events}", *arguments[1:]],
+                stdin=subprocess.DEVNULL,
+                stdout=self._writer,
+                stderr=log,
+                pass_fds=[events],
+                start_new_session=True,  # the caller decides what Ctrl-C means
+            )
+            os.write(self._lifeline, b"%d\n" % self._child.pid)
+
+    def wait(self) -> int:
+        """Discards the rest of the output, and returns the exit status."""
+        assert self._child
+        while not self.output.closed and self.output.read(1 << 16):
+            pass
+        return self._child.wait()
+
+    def close(self) -> None:
+        """Stops the program, and removes the folder. In a forked child, it does nothing."""
+        if os.getpid() != self._owner:
+            return
+        self._writer.close()
+        has_ended = self._child and self._child.poll() is not None
+        with contextlib.suppress(BrokenPipeError):
+            os.write(self._lifeline, b"ended\n" if has_ended else b"\n\n")
+        _lifelines.discard(self._lifeline)
+        os.close(self._lifeline)
+        if self._child:
+            try:
+                self._child.wait(_STOP_SECONDS)
+            except subprocess.TimeoutExpired:
+                self._child.kill()
+                self._child.wait()
+        self._guard.wait()
+        self.output.close()

@@ -77,3 +77,12 @@ func TestCheckLimitsItsWork(t *testing.T) {
 		t.Errorf("got %d faults, want %d", n, maxCheckFaults)
 	}
 }
+
+func TestClipFailureKeepsOnlyWholeArguments(t *testing.T) {
+	for size, want := range map[int]int{MaxArgumentBytes: MaxArgumentBytes, MaxArgumentBytes + 1: 0} {
+		call := ClipFailure(&pb.Failure{Call: &pb.PythonCall{Function: "a.py:f", Argument: make([]byte, size)}}).GetCall()
+		if got := len(call.GetArgument()); got != want || call.GetFunction() != "a.py:f" {
+			t.Errorf("of %d bytes, %q keeps %d, want %d", size, call.GetFunction(), got, want)
+		}
+	}
+}

@@ -1,0 +1,280 @@
+"""Dataset: queries and functions over files and DataFrames."""
+
+from __future__ import annotations
+
+import operator
+import os
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import replace
+from typing import IO, TYPE_CHECKING, Any, Literal
+
+from . import _results
+from ._frames import need, source_of, sources_of
+from ._function import Function
+from ._pipeline import Call, Pipeline
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    from ._errors import BadInput
+    from ._job import Options, Run, Target
+
+_SHOWN_SOURCES = 3
+# head() ignores these, so that it can't replace a saved job or mark files as read.
+_STORE_OPTIONS = ("store", "key", "if_changed", "incremental", "retry_bad")
+
+
+def read(target: Target, source: Any, options: Mapping[str, Any]) -> Dataset:
+    """Returns the Dataset of files or of a DataFrame."""
+    return Dataset(Pipeline(target, sources_of(source), options=options))
+
+
+def query(target: Target, query: str, tables: Mapping[str, Any] | None, options: Mapping[str, Any]) -> Dataset:
+    """Returns the Dataset of a query."""
+    return Dataset(Pipeline(target)).sql(query, tables, **options)
+
+
+class Dataset:
+    """Records that a job will produce. `read` and `sql` make one.
+
+    `sql`, `map` and `map_batches` return a new Dataset, and run nothing. Every other use runs the job
+    again, so `write` a result that was expensive. Options such as `max_bad`, `rate` and `concurrency`
+    hold for the whole job, and the last value wins.
+
+    Attributes:
+        run: The statistics of the latest job that this Dataset has finished, or None.
+
+    Examples:
+        >>> import headrace as mill
+        >>> numbers = mill.sql("SELECT range AS n FROM range(3)")
+        >>> list(numbers.map(lambda record: {"square": record["n"] ** 2}))
+        [{'square': 0}, {'square': 1}, {'square': 4}]
+    """
+
+    def __init__(self, pipeline: Pipeline) -> None:
+        self._pipeline = pipeline
+        self.run: Run | None = None
+
+    def __repr__(self) -> str:
+        steps = [f"sql({s!r})" if isinstance(s, str) else repr(s) for s in self._pipeline.stages]
+        if sources := self._pipeline.sources:
+            more = ", …" if len(sources) > _SHOWN_SOURCES else ""
+            steps.insert(0, f"read({', '.join(map(repr, sources[:_SHOWN_SOURCES]))}{more})")
+        return f"<Dataset {'.'.join(steps)}; head(), to_pandas() or write() runs it>"
+
+    @property
+    def bad(self) -> Sequence[BadInput]:
+        """The records that the latest finished job has set aside, with `max_bad`."""
+        return self.run.bad if self.run else []
+
+    def sql(self, query: str, tables: Mapping[str, Any] | None = None, **options: Unpack[Options]) -> Dataset:
+        """Adds a query, in which these records are the table `input`.
+
+        Args:
+            query: DuckDB's SQL.
+            tables: Further tables by name: each a path, a pattern or a DataFrame.
+            **options: The job's options.
+        """
+        named = dict(self._pipeline.tables)
+        for name, data in (tables or {}).items():
+            table = source_of(data)
+            if named.setdefault(name, table) != table:
+                raise ValueError(f"an earlier query already has the table {name}: omit it, or rename it")
+        return Dataset(replace(self._pipeline.then(query, **options), tables=named))
+
+    def map(
+        self,
+        function: Callable[..., Any],
+        *,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        columns: str | None = None,
+        threads: bool | None = None,
+        cpus: int | None = None,
+        gpus: float | None = None,
+        **options: Unpack[Options],
+    ) -> Dataset:
+        """Calls a function for each record.
+
+        Args:
+            function: Gets a `dict`, or a `str` for a line of a text file. It returns a record or None,
+                or yields records. It may be async, or a class that is made once in each process.
+            args: Arguments for the class, or for each call after the record.
+            kwargs: The same by name.
+            columns: The columns of the results, such as `"id BIGINT, name VARCHAR"`. By default they
+                come from a return annotation that is a dataclass, a TypedDict or a NamedTuple. Without
+                either, the results wait until all calls have ended.
+            threads: Runs the calls in threads of one process, for a function that mostly waits.
+            cpus: The cores of each process.
+            gpus: The GPUs of each process, or a share of one such as 0.5.
+            **options: The job's options.
+        """
+        from ._hints import columns_of
+
+        shipped = Function(function, args, kwargs)
+        fields = {"columns": columns or columns_of(function), "cpus": cpus, "gpus": gpus}
+        call = Call(_name(function), shipped, fields, {"threads": threads})
+        return Dataset(self._pipeline.then(call, **options))
+
+    def map_batches(  # type: ignore[misc]  # `format` hides the option of that name
+        self,
+        function: Callable[..., Any],
+        *,
+        size: int | None = None,
+        format: Literal["numpy", "arrow", "pandas", "polars"] = "numpy",
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        columns: str | None = None,
+        threads: bool | None = None,
+        cpus: int | None = None,
+        gpus: float | None = None,
+        **options: Unpack[Options],
+    ) -> Dataset:
+        """Calls a function with many records at once. It needs pyarrow.
+
+        Args:
+            function: Returns a `dict` of arrays, a DataFrame or an Arrow table. An array of the shape
+                (records, 384) becomes one column. A class is made once in each process.
+            size: The records in each call. The default depends on the measured speed.
+            format: The type of the argument. `"numpy"` is a `dict` with an array for each column.
+            args: Arguments for the class, or for each call after the batch.
+            kwargs: The same by name.
+            columns: The columns of the results, such as `"vector FLOAT[384]"`. Without them, the
+                results wait until all calls have ended.
+            threads: Runs the calls in threads of one process.
+            cpus: The cores of each process.
+            gpus: The GPUs of each process, or a share of one such as 0.5.
+            **options: The job's options.
+        """
+        fields = {"columns": columns, "cpus": cpus, "gpus": gpus}
+        python_options = {"batches": True, "size": size, "format": format, "threads": threads}
+        call = Call(_name(function), Function(function, args, kwargs), fields, python_options)
+        return Dataset(self._pipeline.then(call, **options))
+
+    def write(self, output: str | os.PathLike[str], **options: Unpack[Options]) -> Run:
+        """Writes the records, and returns the job's statistics and bad records.
+
+        Args:
+            output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, or a
+                PostgreSQL table. A folder gets Parquet files, unless you set `output_format`.
+            **options: The job's options. With `store`, the same line continues after a crash.
+        """
+        path = os.path.expanduser(output)
+        if path in ("", "-"):
+            raise ValueError("write needs a file or a folder: to get the records, iterate over them")
+        is_folder = not os.path.splitext(path)[1] and not path.startswith(("postgres:", "postgresql:"))
+        if is_folder and not {"output_format", "output_name"} & {*self._pipeline.options, *options}:
+            options["output_format"] = "parquet"  # text would lose vectors and types
+        with self._pipeline.started(output=path, **options) as job:
+            self.run = job.wait()
+        return self.run
+
+    def explain(self) -> str:
+        """Returns the job's plan, and calls no function."""
+        with self._pipeline.started(explain=True) as job:
+            plan = job.output.read().decode()
+            job.wait()
+        return _Text(plan)
+
+    def head(self, n: int = 5) -> list[dict[str, Any]]:
+        """Returns the first `n` records. Functions stop soon after there are enough.
+
+        A function still gets all records if a later query sorts or aggregates its results, or filters
+        results whose `columns` are unknown.
+        """
+        if (enough := operator.index(n)) < 0:
+            raise ValueError(f"n can't be negative: {n}")
+        options = {name: value for name, value in self._pipeline.options.items() if name not in _STORE_OPTIONS}
+        while True:
+            pipeline, parts = replace(self._pipeline, options=options).limited(enough)
+            first = Dataset(pipeline.then(f"FROM input LIMIT {n}"))
+            records = list(first)
+            if len(records) == n or all(sum(1 for _ in Dataset(part)) < enough for part in parts):
+                self.run = first.run
+                return records
+            enough *= 8  # a later function has dropped records
+
+    def __iter__(self) -> Generator[dict[str, Any], None, None]:
+        """Yields each record as a `dict`. Leaving the loop stops the job."""
+        for chunk in self._chunks(self._pipeline):
+            yield from _results.values(chunk)
+
+    def batches(
+        self, size: int, *, shuffle: int | bool | None = None, drop_last: bool = False
+    ) -> Generator[dict[str, Any], None, None]:
+        """Yields a `dict` of numpy arrays for each `size` records, for a training loop.
+
+        Vectors of one length have the shape (size, length). Decimals become floats, and NULL among
+        numbers becomes NaN.
+
+        Args:
+            size: The records in each batch but the last.
+            shuffle: A seed, such as the epoch's number, or True for a random one. All records are
+                shuffled, also if they exceed the memory.
+            drop_last: Leaves out the last batch if it is short.
+
+        Examples:
+            >>> import headrace as mill
+            >>> [batch["range"].tolist() for batch in mill.sql("FROM range(5)").batches(2)]
+            [[0, 1], [2, 3], [4]]
+        """
+        if operator.index(size) < 1:
+            raise ValueError(f"size must be at least 1, not {size}")
+        need("numpy", "batches()")
+        from ._batches import cut
+
+        pipeline = self._pipeline
+        if shuffle is not None and shuffle is not False:
+            seed = int.from_bytes(os.urandom(4), "big") if shuffle is True else operator.index(shuffle)
+            # One hash would leave the same records next to each other for every seed.
+            pipeline = pipeline.then(f"FROM input ORDER BY hash(hash(row_number() OVER (), {seed}))")
+        return cut(self._chunks(pipeline), size, drop_last)
+
+    def to_arrow(self) -> Any:
+        """Returns the records as a `pyarrow.Table`."""
+        pa = need("pyarrow", "to_arrow()")
+        with self._result() as file:
+            return pa.ipc.open_stream(file).read_all()
+
+    def to_pandas(self) -> Any:
+        """Returns the records as a pandas DataFrame. It needs pyarrow."""
+        need("pandas", "to_pandas()")
+        pa = need("pyarrow", "to_pandas()")
+        with self._result() as file:
+            return pa.table(_results.for_frames(file)).to_pandas()
+
+    def to_polars(self) -> Any:
+        """Returns the records as a Polars DataFrame."""
+        polars = need("polars", "to_polars()")
+        with self._result() as file:
+            return polars.DataFrame(_results.for_frames(file))
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        """Gives the records to any library that reads Arrow.
+
+        The result waits in a temporary file until the job has succeeded, so no reader gets only a part.
+        """
+        import nanoarrow as na
+
+        with self._result() as file:
+            return na.ArrayStream.from_path(f"/dev/fd/{file.fileno()}").__arrow_c_stream__()
+
+    def _result(self) -> IO[bytes]:
+        file, self.run = self._pipeline.result()
+        return file
+
+    def _chunks(self, pipeline: Pipeline) -> Generator[Any, None, None]:
+        with pipeline.started(output_format="arrow") as job:
+            yield from _results.chunks(job.output)
+            self.run = job.wait()
+
+
+class _Text(str):
+    """Text that a prompt or a notebook shows with its line breaks."""
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+def _name(function: object) -> str:
+    return getattr(function, "__name__", type(function).__name__)

@@ -1,0 +1,71 @@
+"""Turns the caller's paths and DataFrames into the input of a job."""
+
+from __future__ import annotations
+
+import importlib
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import IO, Any
+
+_CHUNK_RECORDS = 65_536  # slots share a file by its record batches
+
+
+@dataclass(frozen=True)
+class Frame:
+    """Records in the caller's memory. `write` writes them as an Arrow IPC stream."""
+
+    name: str
+    write: Callable[[IO[bytes]], object]
+
+    def __repr__(self) -> str:
+        return f"<{self.name}>"
+
+
+def need(package: str, purpose: str) -> Any:
+    """Imports an optional package."""
+    try:
+        return importlib.import_module(package)
+    except ModuleNotFoundError as error:
+        raise ImportError(f"{purpose} needs {package}: pip install {package}") from error
+
+
+def source_of(data: Any) -> str | Frame:
+    """Returns a path or URL as text, and records as a Frame."""
+    if isinstance(data, (str, os.PathLike)):
+        return os.path.expanduser(os.fsdecode(data))
+    name = type(data).__name__
+    if hasattr(data, "write_ipc_stream"):  # Polars, which needs no pyarrow
+        frame, level = data.clone(), need("polars", name).CompatLevel.oldest()
+        return Frame(name, lambda file: frame.write_ipc_stream(file, compat_level=level))
+    is_pandas = hasattr(data, "reset_index") and hasattr(data, "columns")
+    if not (is_pandas or isinstance(data, (dict, list)) or hasattr(data, "__arrow_c_stream__")):
+        raise TypeError(f"can't read a value of type {name}: pass a path, a DataFrame or an Arrow table")
+    pa = need("pyarrow", f"reading a {name}")
+    if is_pandas:
+        named_index = any(level is not None for level in data.index.names)
+        table = pa.Table.from_pandas(data.reset_index() if named_index else data, preserve_index=False)
+    elif isinstance(data, list):
+        if not all(isinstance(record, dict) for record in data):
+            raise TypeError("a list must hold only paths or only dicts: for other items, use mill.map")
+        table = pa.Table.from_struct_array(pa.array(data))
+    else:
+        table = pa.table(data)
+    table = table.replace_schema_metadata()
+
+    def write(file: IO[bytes]) -> None:
+        with pa.ipc.new_stream(file, table.schema) as writer:
+            writer.write_table(table, _CHUNK_RECORDS)
+
+    return Frame(name, write)
+
+
+def sources_of(data: Any) -> tuple[str | Frame, ...]:
+    """Is `source_of` for a value that may also hold several paths."""
+    is_generator = hasattr(data, "__next__") and not hasattr(data, "__arrow_c_stream__")
+    if is_generator or isinstance(data, (list, tuple)):
+        if not (data := list(data)):
+            raise ValueError("there is nothing to read: the list is empty")
+        if all(isinstance(path, (str, os.PathLike)) for path in data):
+            return tuple(map(source_of, data))
+    return (source_of(data),)

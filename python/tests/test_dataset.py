@@ -1,0 +1,198 @@
+"""Datasets, from the caller's side."""
+
+import dataclasses
+import datetime as dt
+import subprocess
+import sys
+import uuid
+from decimal import Decimal
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import headrace as mill
+
+DAY = dt.date(2026, 1, 31)
+VALUES = {
+    "-5::HUGEINT": -5,
+    "-1.25::DECIMAL(9,2)": Decimal("-1.25"),
+    "'b'::ENUM('a','b')": "b",
+    f"'{uuid.UUID(int=7)}'::UUID": uuid.UUID(int=7),
+    "'[1]'::JSON": [1],
+    "INTERVAL 36 HOUR": dt.timedelta(hours=36),
+    "DATE '2026-01-31'": DAY,
+    "TIME '01:02:03'": dt.time(1, 2, 3),
+    "TIMESTAMPTZ '2026-01-31 00:00:00Z'": dt.datetime(2026, 1, 31, tzinfo=dt.timezone.utc),
+    "[1,2]::FLOAT[2]": [1.0, 2.0],
+    "[]::INT[]": [],
+    "MAP {'a': [-1.5]}": {"a": [Decimal("-1.5")]},
+    "{'a': [true, NULL]}": {"a": [True, None]},
+    "'\\xFF'::BLOB": b"\xff",
+}
+
+
+def numbers(count):
+    return mill.sql(f"SELECT range AS n FROM range({count})")
+
+
+def test_types_and_nulls():
+    columns = ", ".join(f"{value} AS c{i}" for i, value in enumerate(VALUES))
+    data = mill.sql(f"SELECT {columns} UNION ALL BY NAME SELECT NULL AS c0 ORDER BY c0")
+    assert [list(record.values()) for record in data] == [list(VALUES.values()), [None] * len(VALUES)]
+    polars, pandas, (batch,) = data.to_polars(), data.to_pandas(), data.batches(2)
+    assert (polars["c0"].dtype, polars["c0"].to_list()) == (pl.Int64, [-5, None])
+    assert polars["c5"][0] == pandas["c5"][0] == dt.timedelta(hours=36)
+    np.testing.assert_equal(batch["c1"], [-1.25, np.nan])
+    assert batch["c6"].tolist() == [DAY, None]
+
+
+def test_empty_result_has_columns():
+    empty = numbers(0)
+    assert list(empty) == list(empty.batches(3)) == []
+    assert list(empty.to_pandas()) == empty.to_polars().columns == empty.to_arrow().column_names == ["n"]
+
+
+def test_frames_are_sources_and_tables():
+    users = pd.DataFrame({"id": [1, 2], "name": pd.Categorical(["a", "b"])}).set_index("id")
+    orders = pl.DataFrame({"id": [1, 2, 1], "price": [1, 2, 4], "shop": ["x", "y", "x"]})
+    query = "SELECT name, sum(price * f) AS total FROM input NATURAL JOIN users, rates GROUP BY 1 ORDER BY 1"
+    data = mill.read(orders).sql(query, tables={"users": users, "rates": [{"f": 2}]})
+    assert list(data) == [{"name": "a", "total": 10}, {"name": "b", "total": 4}]
+
+
+def test_needs_no_pyarrow():
+    code = """
+import sys; sys.modules["pyarrow"] = None
+import headrace as mill
+data = mill.sql("SELECT 1 AS n")
+assert list(data) == [{"n": 1}] and next(data.batches(1))["n"] == 1
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize("consume", [list, pa.table, pl.DataFrame, lambda data: list(data.batches(7))])
+def test_late_failure_gives_no_short_result(consume):
+    data = numbers(50).map(lambda r: {"x": 1 / (49 - r["n"])}, columns="x DOUBLE", retries=0)
+    with pytest.raises(mill.JobError, match="ZeroDivisionError"):
+        consume(data)
+
+
+@pytest.mark.parametrize("columns", [None, "n BIGINT, day DATE, raw BLOB"])
+def test_bad_records_of_each_stage_replay(tmp_path, columns):
+    (tmp_path / "in.txt").write_text("1\nx\n0\n2\n")
+    day = DAY
+    run = (
+        mill.read(tmp_path / "in.txt", format="lines")
+        .map(lambda line: {"n": int(line), "day": day, "raw": b"\xff"}, columns=columns)
+        .map(lambda r: {"x": 1 / r["n"]})
+        .write(tmp_path / "out.parquet", max_bad=2, retries=0)
+    )
+    assert pq.read_table(tmp_path / "out.parquet").to_pydict() == {"x": [1, 0.5]}
+    first, second = sorted(run.bad, key=lambda bad: str(bad.input))
+    assert (first.input, second.input) == ("x", {"n": 0, "day": DAY, "raw": b"\xff"})
+    for bad, error in ((first, ValueError), (second, ZeroDivisionError)):
+        assert error.__name__ in bad.trace
+        with pytest.raises(error):
+            bad.replay()
+
+
+def test_large_file_replays(tmp_path):
+    (tmp_path / "a.bin").write_bytes(b"a")
+    (tmp_path / "b.bin").write_bytes(b"\xff" * 100_000)
+    data = mill.read(tmp_path.glob("*.bin"), format="files")
+    data = data.map(lambda file: file["content"].decode(), max_bad=1, retries=0)
+    assert list(data) == [{"line": "a"}]
+    assert data.bad[0].input["content"] == b"\xff" * 100_000
+    with pytest.raises(UnicodeDecodeError):
+        data.bad[0].replay()
+
+
+@pytest.mark.parametrize(("form", "kind"), [("numpy", dict), ("polars", pl.DataFrame)])
+def test_map_batches(form, kind):
+    class Divide:
+        def __init__(self, top):
+            self.top = top
+
+        def __call__(self, batch):
+            assert isinstance(batch, kind)
+            assert len(batch["n"]) <= 2
+            return {"v": np.array([[self.top // int(n)] * 3 for n in batch["n"]], "float32")}
+
+    data = numbers(4).map_batches(Divide, args=[6], size=2, format=form, max_bad=1, retries=0, slots=1)
+    (batch,) = data.batches(8)
+    assert (batch["v"].dtype, batch["v"].tolist()) == ("float32", [[6] * 3, [3] * 3, [2] * 3])
+    with pytest.raises(ZeroDivisionError):
+        data.bad[0].replay()
+
+
+def test_looking_makes_few_calls(tmp_path):
+    calls = tmp_path / "calls"
+
+    def paid(record):
+        with Path(calls).open("a") as file:
+            file.write(".")
+        return str(record["n"])
+
+    data = numbers(5000).map(paid, slots=2).map(lambda r: r if int(r["line"]) % 2 else None)
+    assert ".map(paid)" in repr(data)
+    assert "for each record" in data.explain()
+    assert not calls.exists()
+    assert data.head(3) == [{"line": "1"}, {"line": "3"}, {"line": "5"}]
+    assert calls.stat().st_size < 100
+
+
+def test_hints_declare_columns():
+    @dataclasses.dataclass
+    class Row:
+        order: float
+        tags: list[int] | None
+
+    def convert(record) -> Row | None:
+        return Row(record["n"], None)
+
+    assert numbers(1).map(convert).to_arrow().schema.types == [pa.float64(), pa.list_(pa.int64())]
+
+
+def test_batches_are_equal_and_shuffled_by_seed():
+    data = mill.sql("SELECT range AS n, [n, -n] AS v FROM range(10000)")
+    batches = list(data.batches(3000, shuffle=0))
+    assert [batch["v"].shape for batch in batches] == [(3000, 2)] * 3 + [(1000, 2)]
+    assert all((batch["v"][:, 1] == -batch["n"]).all() for batch in batches)
+    order = [n for batch in batches for n in batch["n"]]
+    assert sorted(order) == list(range(10000))
+    assert 4500 < np.mean(order[:1000]) < 5500
+    assert [list(batch["n"]) for batch in data.batches(6000, shuffle=0, drop_last=True)] == [order[:6000]]
+    assert list(next(data.batches(10, shuffle=1))["n"]) != order[:10]
+
+
+def test_store_continues_with_a_frame(tmp_path):
+    def once(record):
+        if record["n"] == 5:
+            (tmp_path / "fixed").stat()
+        (tmp_path / str(record["n"])).touch(exist_ok=False)
+        return record
+
+    def write():
+        data = mill.read(pa.table({"n": range(6)})).map(once)
+        data.write(tmp_path / "out.parquet", store=tmp_path / "state", retries=0, slots=1)
+
+    with pytest.raises(mill.JobError, match="fixed"):
+        write()
+    (tmp_path / "fixed").touch()
+    write()
+    assert pq.read_table(tmp_path / "out.parquet")["n"].to_pylist() == list(range(6))
+
+
+def test_same_lines_on_a_cluster(cluster):
+    frame = pa.table({"n": [2, 0, 4], "day": [DAY] * 3})
+    data = mill.connect(cluster.server).read(frame).map(lambda r: {"x": 4 // r["n"]}, max_bad=1, retries=0)
+    assert "for each record" in data.explain()
+    assert list(data) == [{"x": 2}, {"x": 1}]
+    assert data.bad[0].input == {"n": 0, "day": DAY}
+    data.write(cluster.root / "quotients")
+    assert pq.read_table(cluster.root / "quotients")["x"].to_pylist() == [2, 1]

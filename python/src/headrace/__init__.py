@@ -1,6 +1,13 @@
 """Runs a query, a function or a model over all of your data, on this machine or on many."""
 
+from ._client import Client, connect, ssh
 from ._errors import BadInput, JobError, Run
+from ._job import Target as _Target
 from ._options import Options
 
-__all__ = ["BadInput", "JobError", "Options", "Run"]
+__all__ = ["BadInput", "Client", "JobError", "Options", "Run", "connect", "map", "read", "sql", "ssh"]
+
+_local = Client(_Target())
+map = _local.map
+read = _local.read
+sql = _local.sql

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import weakref
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import IO, Any, Literal
 
 from ._errors import BadInput, JobError, Restore, Run, error_of
@@ -16,6 +18,8 @@ from ._program import Process
 __all__ = ["Job", "Options", "Run", "Target"]
 
 _NEVER = "876000h"
+
+_stored_jobs: weakref.WeakValueDictionary[Path, Job] = weakref.WeakValueDictionary()  # by folder
 
 
 @dataclass(frozen=True)
@@ -38,7 +42,8 @@ class Job:
 
     Attributes:
         target: Where the job runs.
-        folder: A private folder. Inputs and tables in it are sent to a cluster.
+        folder: A private folder. Inputs and tables in it travel to a cluster, and `store=` compares
+            them by content.
         output: The result.
     """
 
@@ -64,15 +69,45 @@ class Job:
         flags = {**self.target.options, **{name: value for name, value in flags.items() if value is not None}}
         self._restore = restore
         self._events = events = Events(bool(flags.get("quiet")), self.target.trusted)
-        path = self.folder / "job.json"
-        path.write_text(json.dumps(spec, ensure_ascii=False), encoding="utf-8")
         if self.target.kind == "cluster":
             command, flags = "submit", self._for_cluster(spec, flags)
         else:  # `run --continue` would need the folder, so nothing is saved for it
             command, flags = "run", {**flags, "save_after": _NEVER, "upload": None}
+            if flags.get("store"):
+                spec = self._with_stable_inputs(spec, flags)
+        path = self.folder / "job.json"
+        path.write_text(json.dumps(spec, ensure_ascii=False), encoding="utf-8")
         arguments = to_flags({**flags, "quiet": True, "allow_bad": True, "log_format": "text"})
         with events.pipe_to(events.read_events) as pipe, events.pipe_to(events.read_log) as log:
             self._process.start([command, *arguments, str(path)], pipe.fileno(), log.fileno())
+
+    def _holds(self, path: str) -> bool:
+        return path.startswith(f"{self.folder}/")
+
+    def _with_stable_inputs(self, spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, Any]:
+        """Names the folder after the inputs in it, because a store knows a file by its path and its time."""
+        import hashlib
+
+        files, tables = spec.get("source", {}).get("files", []), spec.get("tables", {})
+        if not (inputs := list(filter(self._holds, [*files, *tables.values()]))):
+            return spec
+        stages = [stage.get("sql") or Path(stage["python"]).name for stage in spec.get("stages", [])]
+        job = (os.getuid(), os.getcwd(), flags["store"], flags.get("output"), flags.get("key") or stages)
+        digest = hashlib.sha256(json.dumps(job, default=str).encode())
+        for path in inputs:
+            os.utime(path, (1, 1))
+            with open(path, "rb") as file:
+                while block := file.read(1 << 20):
+                    digest.update(block)
+        stable = self.folder.with_name(f"headrace-{digest.hexdigest()[:32]}")
+        if earlier := _stored_jobs.get(stable):  # a notebook's cell runs again
+            earlier.close()
+        self._process.move_folder(stable)
+        _stored_jobs[stable] = self
+        moved = {path: str(stable / Path(path).relative_to(self.folder)) for path in inputs}
+        if files:
+            spec = {**spec, "source": {**spec["source"], "files": [moved.get(path, path) for path in files]}}
+        return {**spec, "tables": {name: moved.get(path, path) for name, path in tables.items()}}
 
     def _for_cluster(self, spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, Any]:
         if flags.pop("store", None):
@@ -97,5 +132,5 @@ class Job:
             message = run.stats["error"] or "".join(events.log)
             if not run.id:  # a job's own error may quote flags of the user's programs
                 message = with_option_names(message.partition("\nSee: ")[0])
-            raise error_of(run, message.replace(f"{self.folder}/", ""), events.hints, self._restore)
+            raise error_of(run, message.replace(f"{self.folder.resolve()}/", ""), events.hints, self._restore)
         return run

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,12 +17,13 @@ _STOP_SECONDS = 20  # the program is killed if it takes longer to stop
 
 # The guard is a shell that cleans up when the caller tells it to, or dies. Its input is the lifeline: a
 # line with the program's process ID, and then a line that is empty unless the program has ended. Its
-# descriptor 1 reads the program's output, which ends when the program does.
+# descriptor 1 reads the program's output, which ends when the program does. Its descriptor 2 holds the
+# lock on the folder. It works in that folder, and so finds it after `move_folder`.
 _GUARD = """
 trap '' HUP INT TERM
 read -r pid; read -r ended
 if [ "$pid" ] && [ ! "$ended" ]; then kill "$pid"; command -p cat <&1 >/dev/null; fi
-command -p rm -rf -- "$1"
+command -p rm -rf -- "$1" "$(command -p env pwd -P)"
 """
 
 
@@ -57,6 +60,22 @@ def _forget_lifelines() -> None:
 os.register_at_fork(after_in_child=_forget_lifelines)
 
 
+def _vacate(folder: Path) -> bool:
+    """Removes a folder whose guard has died, as in a power cut. It reports whether the name is free."""
+    try:
+        lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    except FileNotFoundError:
+        return True
+    try:
+        with contextlib.suppress(BlockingIOError, FileNotFoundError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if os.path.samestat(os.fstat(lock), folder.stat()):
+                shutil.rmtree(folder)
+    finally:
+        os.close(lock)
+    return not folder.exists()
+
+
 class Process:
     """One run of the program, with a private folder. Both end at `close`, or when the caller dies."""
 
@@ -68,14 +87,28 @@ class Process:
         self.output, self._writer = os.fdopen(reader, "rb"), os.fdopen(writer, "wb", 0)
         guarded, self._lifeline = os.pipe()
         _lifelines.add(self._lifeline)
+        lock = os.open(self.folder, os.O_RDONLY)
+        fcntl.flock(lock, fcntl.LOCK_EX)
         self._guard = subprocess.Popen(
             ["/bin/sh", "-c", _GUARD, "headrace-guard", self.folder],
             stdin=guarded,
             stdout=self.output,
-            stderr=subprocess.DEVNULL,
+            stderr=lock,
+            cwd=self.folder,
             start_new_session=True,
         )
         os.close(guarded)
+        os.close(lock)
+
+    def move_folder(self, to: Path) -> None:
+        """Renames the folder, and leaves a link. It waits if a job that has this name is still stopping."""
+        deadline = time.monotonic() + _STOP_SECONDS
+        while not _vacate(to):
+            if time.monotonic() > deadline:
+                raise FileExistsError(f"another process runs this job in {to}: wait, or use another store=")
+            time.sleep(0.05)
+        self.folder.rename(to)
+        self.folder.symlink_to(to)
 
     def start(self, arguments: list[str], events: int, log: int) -> None:
         """Starts the program, which writes its events and its standard error to the given descriptors."""

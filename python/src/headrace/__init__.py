@@ -2,10 +2,25 @@
 
 from ._client import Client, connect, ssh
 from ._errors import BadInput, JobError, Run
+from ._inside import BadRecord, cpus, table
 from ._job import Target as _Target
 from ._options import Options
 
-__all__ = ["BadInput", "Client", "JobError", "Options", "Run", "connect", "map", "read", "sql", "ssh"]
+__all__ = [
+    "BadInput",
+    "BadRecord",
+    "Client",
+    "JobError",
+    "Options",
+    "Run",
+    "connect",
+    "cpus",
+    "map",
+    "read",
+    "sql",
+    "ssh",
+    "table",
+]
 
 _local = Client(_Target())
 map = _local.map

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, Literal
@@ -45,6 +45,7 @@ class Job:
         folder: A private folder. Inputs and tables in it travel to a cluster, and `store=` compares
             them by content.
         output: The result.
+        versions: For the `python` of each stage, a function that hashes its code and captured values.
     """
 
     def __init__(self, target: Target) -> None:
@@ -53,6 +54,7 @@ class Job:
         self._close = weakref.finalize(self, self._process.close)
         self.folder = self._process.folder
         self.output: IO[bytes] = self._process.output
+        self.versions: dict[str, Callable[[], str]] = {}
 
     def __enter__(self) -> Job:
         return self
@@ -75,11 +77,20 @@ class Job:
             command, flags = "run", {**flags, "save_after": _NEVER, "upload": None}
             if flags.get("store"):
                 spec = self._with_stable_inputs(spec, flags)
+            if flags.get("store") or flags.get("incremental"):
+                self._add_versions(spec)
         path = self.folder / "job.json"
         path.write_text(json.dumps(spec, ensure_ascii=False), encoding="utf-8")
         arguments = to_flags({**flags, "quiet": True, "allow_bad": True, "log_format": "text"})
         with events.pipe_to(events.read_events) as pipe, events.pipe_to(events.read_log) as log:
             self._process.start([command, *arguments, str(path)], pipe.fileno(), log.fileno())
+
+    def _add_versions(self, spec: dict[str, Any]) -> None:
+        """Gives the engine a version to compare for each function, whose pickle differs in each run."""
+        for stage in spec.get("stages", []):
+            if version := self.versions.get(stage.get("python")):
+                options = stage["python_options"]
+                options["module"] = f"# millrace-version: {version()}\n{options['module']}"
 
     def _holds(self, path: str) -> bool:
         return path.startswith(f"{self.folder}/")

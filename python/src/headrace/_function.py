@@ -1,0 +1,160 @@
+"""Turns a function or a class of the caller into a stage of a job."""
+
+from __future__ import annotations
+
+import binascii
+import functools
+import inspect
+import os
+import pickle
+import re
+import sys
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from . import _loader
+
+if TYPE_CHECKING:
+    from ._job import Job
+    from ._pack import Packed
+
+_INLINE_BYTES = 512 << 10  # a larger parcel is a file, because the engine limits a module's size
+
+# The engine leaves code that `exec` runs out of traces. The function is no global, because its name may
+# be that of a builtin.
+_MODULE = """\
+_headrace = {{"arguments": {arguments!r}}}
+exec({loader!r}, _headrace)
+_headrace["function"], shared = _headrace["load"](*_headrace["arguments"])
+def __getattr__(name):
+    if name != {name!r}:
+        raise AttributeError(name)
+    return _headrace["function"]
+"""
+
+
+class Function:
+    """A function or a class, with its arguments.
+
+    A class with `__call__` is made once in each process, with the arguments. Any other function gets
+    them in each call, after the item.
+
+    Attributes:
+        name: The function's name in messages.
+        asynchronous: Whether it is defined with `async def`.
+        shared: The given classes and functions, which are pickled with the function. `stage` adds the
+            other classes that can't be imported. The stage's module has the same list, as `shared`.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        shared: Sequence[object] = (),
+    ) -> None:
+        if not callable(function):
+            raise TypeError(f"expected a function or a class, not a value of type {type(function).__name__}")
+        if isinstance(args, (str, bytes, Mapping)):
+            raise TypeError("args must be a list, as in args=[value]; give named arguments with kwargs=")
+        self._call = function, tuple(args), dict(kwargs or {})
+        self._given = tuple(shared)
+        self.shared = list(shared)
+        while isinstance(function, functools.partial):
+            function = function.func
+        self.name = re.sub(r"\W", "", getattr(function, "__name__", type(function).__name__)) or "function"
+        self.asynchronous = any(
+            inspect.iscoroutinefunction(part) or inspect.isasyncgenfunction(part)
+            for part in (function, function.__call__)  # type: ignore[operator]
+        )
+
+    def stage(self, job: Job) -> dict[str, Any]:
+        """Pickles the function with the current values of its variables, and returns its stage.
+
+        Raises:
+            TypeError: A value can't be pickled.
+        """
+        from ._pack import pack
+
+        packed = pack(self.name, *self._call, self._given)
+        self.shared = packed.shared
+        name = "shared_" if self.name == "shared" else self.name
+        label = f"<script-{len(job.versions) + 1}>:{name}" if job.versions else f"<script>:{name}"
+        job.versions[label] = functools.partial(self._version, packed.imports)
+        options: dict[str, Any] = {"module": _module(name, self._parcel(packed, job), job.folder)}
+        if job.target.kind == "local":
+            options["interpreter"] = sys.executable
+        if self.asynchronous:
+            options["threads"] = True
+        return {"python": label, "python_options": options}
+
+    def _parcel(self, packed: Packed, job: Job) -> bytes:
+        """Returns all that `_loader.load` needs."""
+        imports: dict[str, Any]
+        if job.target.kind == "local":
+            path = [os.path.abspath(folder) for folder in sys.path]
+            imports = {"interpreter": sys.executable, "path": path, "modules": {}}
+        else:
+            from ._modules import travelling
+
+            imports = {"interpreter": None, "path": [], "modules": travelling(packed.imports)}
+        function = {"pickles": packed.pickles, "sources": packed.sources, "asynchronous": self.asynchronous}
+        return pickle.dumps(imports | function)
+
+    def _version(self, imports: set[str]) -> str:
+        from ._identity import digest
+        from ._modules import travelling
+
+        sources = sorted((name, source) for name, (_, source) in travelling(imports, tools=()).items())
+        return digest((self._call, self._given, sources)).hex()
+
+    def local(self) -> Callable[[Any], Any]:
+        """Returns a function that makes one call in this process, and waits for its result.
+
+        >>> Function(round, [1]).local()(3.14)
+        3.1
+        """
+        function, args, kwargs = self._call
+
+        def start(item: Any) -> Any:
+            if _loader.is_stateful(function):
+                return function(*args, **kwargs)(item)
+            return function(item, *args, **kwargs)
+
+        def call(item: Any) -> Any:
+            result = _loader.awaiting(start)(item) if self.asynchronous else start(item)
+            if inspect.isawaitable(result):
+                return _wait(result)
+            return list(result) if inspect.isgenerator(result) else result
+
+        return call
+
+
+def _module(name: str, parcel: bytes, folder: Path) -> str:
+    """Returns the text of the module that loads a parcel."""
+    header = inline = attached = ""
+    if len(parcel) <= _INLINE_BYTES:
+        inline = binascii.b2a_base64(zlib.compress(parcel, 1)).decode()
+    else:
+        attached = str(folder / f"function-{os.urandom(16).hex()}.pickle")
+        Path(attached).write_bytes(parcel)
+        header = f"# millrace-attach: {attached}\n"
+    arguments = _loader.python_version(), inline, attached
+    return header + _MODULE.format(arguments=arguments, loader=inspect.getsource(_loader), name=name)
+
+
+def _wait(pending: Any) -> Any:
+    """Returns the result of an asynchronous call."""
+    import asyncio
+    from concurrent.futures import ThreadPoolExecutor
+
+    async def settle() -> Any:
+        result = await pending
+        return [row async for row in result] if inspect.isasyncgen(result) else result
+
+    if asyncio._get_running_loop() is None:
+        return asyncio.run(settle())
+    with ThreadPoolExecutor(1) as thread:  # a notebook's own loop occupies this thread
+        return thread.submit(asyncio.run, settle()).result()

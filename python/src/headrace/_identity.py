@@ -1,0 +1,104 @@
+"""Hashes a function with all that it captures, for `store=`.
+
+A pickle can't serve: it has random IDs of classes, sets in the order of PYTHONHASHSEED, and the names of
+notebook cells. The hash covers the same parts without these, and ignores comments and line numbers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import marshal
+import pickle
+from collections import ChainMap
+from collections.abc import Sequence
+from types import CodeType, FunctionType
+from typing import Any, TypeVar
+
+from ._pack import PROTOCOL, Pickler, variables
+
+_ATOMS = {type(None), type(...), bool, int, float, complex, str, bytes}
+_MARSHAL_VERSION = 2  # later versions depend on which equal values are one object
+_CODE = (
+    *("co_code", "co_consts", "co_names", "co_varnames", "co_freevars", "co_cellvars", "co_exceptiontable"),
+    *("co_argcount", "co_posonlyargcount", "co_kwonlyargcount", "co_flags"),
+)
+# These attributes of classes follow from the others, and hold caches, line numbers or addresses.
+_DERIVED = {
+    *("__slotnames__", "__firstlineno__", "__static_attributes__", "_abc_impl", "__signature__"),
+    *("__pydantic_core_schema__", "__pydantic_validator__", "__pydantic_serializer__"),
+    *("__pydantic_parent_namespace__", "__pydantic_decorators__", "__pydantic_setattr_handlers__"),
+}
+
+
+def digest(value: object) -> bytes:
+    """Returns a hash of a picklable value that is the same in each run.
+
+    >>> digest(lambda x: x + 1) == digest(lambda x: x + 1) != digest(lambda x: x + 2)
+    True
+    """
+    return _digest(value, ChainMap(), Pickler())
+
+
+def _digest(root: object, seen: ChainMap[int, tuple[str, object]], pickler: Pickler) -> bytes:
+    """`seen` has a label for each object, and the object itself, so that its ID isn't used again."""
+    result = hashlib.sha256()
+    waiting: list[Any] = [root]
+    while waiting:
+        value = waiting.pop()
+        kind = type(value)
+        if _is_flat(value):
+            result.update(marshal.dumps(value, _MARSHAL_VERSION))
+        elif kind in (set, frozenset):
+            members = sorted(_digest(member, seen.new_child(), pickler) for member in value)
+            result.update(b"<set %d>%b" % (len(members), b"".join(members)))
+        elif id(value) in seen:
+            result.update(seen[id(value)][0].encode())
+        else:
+            if kind not in (tuple, CodeType):  # the compiler may merge equal ones
+                seen[id(value)] = f"<seen {len(seen.maps)} {len(seen.maps[0])}>", value
+            parts = _parts(value, pickler)
+            result.update(f"<{kind.__name__} {len(parts)}>".encode())
+            waiting += parts
+    return result.digest()
+
+
+def _is_flat(value: Any) -> bool:
+    return _ATOMS.issuperset(map(type, value if type(value) in (list, tuple) else [value]))
+
+
+def _parts(value: Any, pickler: Pickler) -> Sequence[object]:
+    """Returns the values that make up a value."""
+    kind = type(value)
+    if kind in (list, tuple):
+        return list(value)
+    if kind is dict:
+        return tuple(value), tuple(value.values())
+    if kind in (bytearray, pickle.PickleBuffer):
+        return [hashlib.sha256(pickle.PickleBuffer(value).raw()).digest()]
+    if kind is CodeType:
+        return [getattr(value, name, None) for name in _CODE]
+    if kind is TypeVar:
+        return [value.__name__]
+    reduced = pickler.reducer_override(value)
+    if isinstance(value, (type, FunctionType)):
+        return _definition(value, reduced)
+    if reduced is NotImplemented:
+        reduce = pickler.dispatch_table.get(kind)
+        reduced = reduce(value) if reduce else value.__reduce_ex__(PROTOCOL)
+    if isinstance(reduced, str):  # the name of a global
+        return getattr(value, "__module__", None), reduced
+    return [*reduced[:3], *(tuple(items or ()) for items in reduced[3:5])]
+
+
+def _definition(value: Any, reduced: Any) -> Sequence[object]:
+    """Returns the parts of a function or a class, given cloudpickle's reduction."""
+    is_named = reduced is NotImplemented or len(reduced) < 3
+    if is_named:
+        return value.__module__, value.__qualname__
+    if isinstance(value, FunctionType):
+        return value.__name__, value.__code__, variables(value), vars(value)
+    attributes = {name: part for name, part in sorted(reduced[2][0].items()) if name not in _DERIVED}
+    if str(value.__doc__).startswith(value.__name__ + "("):  # a dataclass prints its defaults there
+        attributes.pop("__doc__", None)
+    members = {name: member.value for name, member in getattr(value, "__members__", {}).items()}
+    return value.__name__, type(value), value.__bases__, attributes, members

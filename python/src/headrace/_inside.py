@@ -1,0 +1,35 @@
+"""What a function can use while a worker calls it."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any
+
+
+class BadRecord(Exception):
+    """Raise this in a function to mark its input as bad. The call is not retried."""
+
+
+def cpus() -> int:
+    """Returns the number of threads that the function may use. Outside a job, that is all cores.
+
+    Examples:
+        >>> import headrace as mill
+        >>> list(mill.map(lambda _: mill.cpus(), [0], cpus=1))
+        [1]
+    """
+    return int(os.environ.get("MILLRACE_CPUS") or os.cpu_count() or 1)
+
+
+def table(name: str) -> list[Any]:
+    """Returns the records of one of the job's tables. Every call returns the same list.
+
+    Raises:
+        LookupError: The job has no such table, or the function runs outside a job.
+    """
+    lookup = getattr(sys.modules.get("millrace"), "table", None)  # the engine makes this module
+    if lookup is None:
+        raise LookupError(f"the table {name!r} exists only while a job calls the function")
+    records: list[Any] = lookup(name)
+    return records

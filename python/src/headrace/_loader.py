@@ -1,0 +1,122 @@
+"""Loads a function in a worker's process.
+
+The text of this module is part of each job. So it imports nothing of the package, and Python 3.8 must
+be able to compile it, to report its version.
+"""
+
+from __future__ import annotations
+
+import _pickle  # the modules pickle and typing would delay the start of each process
+import binascii
+import io
+import os
+import sys
+import zlib
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+
+def python_version() -> str:
+    """Returns the part of the version on which compiled code depends."""
+    return f"{sys.implementation.name} {sys.version_info[0]}.{sys.version_info[1]}"
+
+
+def load(version: str, inline: str, attached: str) -> tuple[Any, list[object]]:
+    """Returns what the engine calls, and the shared values. The parcel is inline or an attached file."""
+    if version != python_version():  # after an ImportError, the engine tries another worker
+        raise ImportError(
+            f"the caller has {version}, but the worker's {sys.executable} is {python_version()}: "
+            "choose the same version with python_env= or python_interpreter="
+        )
+    parcel = _pickle.loads(read(attached) if attached else zlib.decompress(binascii.a2b_base64(inline)))
+    is_callers = parcel["interpreter"] == sys.executable
+    sys.path[:] = parcel["path"] + sys.path if is_callers else sys.path + parcel["path"]
+    sys.meta_path.insert(0, Importer(parcel["modules"]))
+    for path, text in parcel["sources"].items():
+        remember(path, text)
+    (function, args, kwargs), shared = unpickle(parcel["pickles"])
+    if is_stateful(function):
+        return factory(function, args, kwargs), shared
+    call = bind(function, args, kwargs)
+    return awaiting(call) if parcel["asynchronous"] else call, shared
+
+
+def read(attached: str) -> bytes:
+    """Reads an attached file. On another machine, its copy is in a folder of the path."""
+    for folder in sys.path:
+        path = os.path.join(folder, os.path.basename(attached))
+        if os.path.exists(path):
+            with open(path, "rb") as file:
+                return file.read()
+    with open(attached, "rb") as file:
+        return file.read()
+
+
+def unpickle(pickles: bytes) -> tuple[Any, Any]:
+    """Returns the two values of a `Packed`."""
+    unpickler = _pickle.Unpickler(io.BytesIO(pickles))
+    return unpickler.load()[:3], unpickler.load()
+
+
+def remember(path: str, text: str) -> None:
+    """Gives traces the lines of a file or a notebook cell that only the caller has."""
+    import linecache
+
+    linecache.cache[path] = (len(text), None, [line + "\n" for line in text.split("\n")], path)
+
+
+class Importer:
+    """Imports the modules that came with the function. `modules` has each one's path and source."""
+
+    def __init__(self, modules: dict[str, tuple[str, bytes]]) -> None:
+        self.modules = modules
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> Any:
+        if name not in self.modules:
+            return None
+        from importlib.util import spec_from_file_location
+
+        return spec_from_file_location(name, self.modules[name][0], loader=self)  # type: ignore[arg-type]
+
+    def is_package(self, name: str) -> bool:
+        return os.path.basename(self.modules[name][0]) == "__init__.py"
+
+    def create_module(self, spec: object) -> None:
+        return None
+
+    def exec_module(self, module: Any) -> None:
+        from importlib.util import decode_source
+
+        path, source = self.modules[module.__name__]
+        remember(path, decode_source(source))
+        exec(compile(source, path, "exec", dont_inherit=True), vars(module))
+
+
+def is_stateful(function: object) -> bool:
+    """Reports whether a function is a class whose instance is called, unlike `int` or `Path`."""
+    return isinstance(function, type) and any("__call__" in vars(base) for base in function.__mro__)
+
+
+def factory(cls: Any, args: Any, kwargs: Any) -> type:
+    """Returns a class without arguments. The engine makes the instance, in its event loop if needed."""
+    return type(cls.__name__, (), {"__new__": lambda _: cls(*args, **kwargs), "__call__": cls.__call__})
+
+
+def bind(function: Callable[..., Any], args: Any, kwargs: Any) -> Callable[[Any], Any]:
+    """Returns a function of one argument, which is never a class."""
+    if args or kwargs or isinstance(function, type):
+        return lambda item: function(item, *args, **kwargs)
+    return function
+
+
+def awaiting(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Returns a function that the engine recognizes as asynchronous, also for a `functools.partial`."""
+
+    async def call(item: Any) -> Any:
+        result = function(item)
+        return await result if hasattr(result, "__await__") else result
+
+    return call

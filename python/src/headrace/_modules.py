@@ -1,0 +1,79 @@
+"""Finds the caller's own modules, which workers on other machines lack."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import os
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+
+_TOOLS = ("cloudpickle", "headrace")
+
+
+def travelling(imports: Iterable[str], tools: Collection[str] = _TOOLS) -> dict[str, tuple[str, bytes]]:
+    """Returns the path and the source of each own module that some imports need, also indirectly.
+
+    The packages in `tools` are included although they are installed.
+    """
+    from ._pack import imported
+
+    modules: dict[str, tuple[str, bytes]] = {}
+    waiting, seen = ["cloudpickle", *imports], set()
+    while waiting:
+        name = waiting.pop().partition(".")[0]
+        if name in seen:
+            continue
+        seen.add(name)
+        if name in tools:
+            modules |= _read(name)
+        elif is_own(name):
+            modules |= (package := _read(name))
+            for path, source in package.values():
+                with contextlib.suppress(SyntaxError, ValueError):  # the file may never be imported
+                    waiting += imported(compile(source, path, "exec", dont_inherit=True))
+    return dict(sorted(modules.items()))
+
+
+def is_own(name: str) -> bool:
+    """Reports whether a top-level module is the caller's own, and not an installed one."""
+    if name in (*_TOOLS, "__main__") or not (spec := _spec(name)):
+        return False
+    places = spec.submodule_search_locations or ([spec.origin] if spec.has_location else [])
+    return bool(places) and not any(_is_installed(Path(str(place))) for place in places)
+
+
+def _is_installed(path: Path) -> bool:
+    is_standard = path.is_relative_to(Path(os.__file__).parent)
+    return is_standard or "site-packages" in path.parts or "dist-packages" in path.parts
+
+
+def _spec(name: str) -> ModuleSpec | None:
+    if name in sys.modules:
+        return getattr(sys.modules[name], "__spec__", None)
+    return importlib.util.find_spec(name) if name else None
+
+
+def _read(name: str) -> dict[str, tuple[str, bytes]]:
+    """Reads a module or a whole package. One with compiled code must be installed on the workers."""
+    spec = _spec(name)
+    assert spec
+    folders = spec.submodule_search_locations or []
+    files = [file for folder in folders for file in _files(name, Path(folder))]
+    files = files or [(name, Path(str(spec.origin)))]
+    if any(path.suffix != ".py" for _, path in files):
+        return {}
+    return {module: (str(path), path.read_bytes() if path.exists() else b"") for module, path in files}
+
+
+def _files(package: str, folder: Path) -> Iterator[tuple[str, Path]]:
+    """Yields the modules below a folder. The `__init__.py` of a namespace package doesn't exist."""
+    for parent, folders, names in os.walk(folder):
+        folders[:] = filter(str.isidentifier, folders)
+        parts = Path(parent).relative_to(folder).parts
+        files = [Path(parent, name) for name in names if name.endswith((".py", ".so"))]
+        for depth in range(len(parts) + 1 if files else 0):
+            yield ".".join([package, *parts[:depth]]), Path(folder, *parts[:depth], "__init__.py")
+        yield from ((".".join([package, *parts, f.stem]), f) for f in files if f.name != "__init__.py")

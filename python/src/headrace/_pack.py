@@ -1,0 +1,198 @@
+"""Pickles a function, and names the variable that is too large or can't be pickled."""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import functools
+import io
+import itertools
+import linecache
+import marshal
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+import cloudpickle
+
+PROTOCOL = 5
+_LARGE_BYTES = 10_000_000
+_SEARCH_DEPTH, _SEARCH_WIDTH = 8, 1000  # of the search for a variable
+_CACHED_FUNCTION: Any = type(functools.cache(len))
+_ADVICE = "Make it in the __init__ of a class, and pass the class: each process then makes its own."
+
+
+class Packed(NamedTuple):
+    """A pickled function.
+
+    Attributes:
+        pickles: (function, args, kwargs, given values), and then `shared`. One unpickler must read both.
+        shared: The given values, and then the other classes that are pickled by value.
+        sources: The text of each file or notebook cell, with only the lines of the pickled code.
+        imports: The modules that the pickle or its code imports.
+    """
+
+    pickles: bytes
+    shared: list[object]
+    sources: dict[str, str]
+    imports: set[str]
+
+
+class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
+    """Pickles as cloudpickle does, and notes the code, the classes and the modules that it meets."""
+
+    def __init__(self) -> None:
+        self.data = io.BytesIO()
+        super().__init__(self.data, PROTOCOL)
+        self.code: list[CodeType] = []
+        self.classes: list[type] = []
+        self.imports: set[str] = set()
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        if kind is CodeType:  # cloudpickle drops the file's name
+            self.code.append(value)
+            return marshal.loads, (marshal.dumps(value),)
+        if kind is _CACHED_FUNCTION and not _is_importable(value):
+            arguments = value.__wrapped__, value.cache_parameters()
+            return lambda function, options: functools.lru_cache(**options)(function), arguments
+        if kind is functools.cached_property:  # it has a lock before Python 3.12
+            return kind, (value.func,), {"attrname": value.attrname}
+        reduced = super().reducer_override(value)
+        if isinstance(value, ModuleType):
+            self.imports.add(value.__name__)
+        elif reduced is NotImplemented:
+            self.imports.add(str(getattr(value if callable(value) else kind, "__module__", "")))
+        elif isinstance(value, type) and value.__module__ != "builtins":
+            self.classes.append(value)
+        elif kind is FunctionType and imported(value.__code__):  # an import may be relative
+            self.imports.add(value.__globals__.get("__package__") or "")
+        return reduced
+
+
+def _is_importable(function: Any) -> bool:
+    return function.__module__ != "__main__" and "<" not in function.__qualname__
+
+
+def pack(
+    name: str, function: object, args: Sequence[object], kwargs: Mapping[str, object], given: Sequence[object]
+) -> Packed:
+    """Pickles a function with its arguments and some more values."""
+    roots = [(name, function), ("args", args), ("kwargs", kwargs)]
+    roots += [(getattr(value, "__name__", "an item"), value) for value in given]
+    pickler = Pickler()
+    try:
+        pickler.dump((function, args, kwargs, given))
+    except Exception as error:
+        culprit = _blame(roots, lambda size: size is None) or name
+        raise TypeError(f"{culprit} can't be sent to the workers: {error}. {_ADVICE}") from None
+    shared = [*given, *(cls for cls in pickler.classes if cls not in given)]
+    pickler.dump(shared)
+    if (total := pickler.data.tell()) > _LARGE_BYTES:
+        culprit = _blame(roots, lambda size: (size or 0) > total / 4) or "its variables"
+        _warn(f"{name} takes {total / 1e6:.0f} MB to each process, because of {culprit}. {_ADVICE}")
+    imports = pickler.imports.union(*map(imported, pickler.code))
+    return Packed(pickler.data.getvalue(), shared, _sources(pickler.code), imports)
+
+
+def _warn(message: str) -> None:
+    """Warns at the caller's line."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("headrace.", "contextlib")):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, stacklevel=level)
+
+
+def _nested(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _nested(constant)
+
+
+def _operands(code: CodeType, *operations: str) -> set[str]:
+    steps = (step for part in _nested(code) for step in dis.get_instructions(part))
+    return {step.argval for step in steps if step.opname in operations}
+
+
+def imported(code: CodeType) -> set[str]:
+    """Returns the modules that the import statements of some code name."""
+    return _operands(code, "IMPORT_NAME")
+
+
+def _sources(codes: Iterable[CodeType]) -> dict[str, str]:
+    """Returns the text of some code, by file. Other lines are empty, because they may hold secrets."""
+    used: dict[str, set[int]] = {}
+    for code in codes:
+        last = max((line or 0 for part in _nested(code) for _, _, line in part.co_lines()), default=0)
+        used.setdefault(code.co_filename, set()).update(range(code.co_firstlineno, last + 1))
+    return {
+        path: "".join(line if n in numbers else "\n" for n, line in enumerate(linecache.getlines(path), 1))
+        for path, numbers in used.items()
+    }
+
+
+def variables(function: FunctionType) -> dict[str, object]:
+    """Returns the globals, the closure and the defaults that a function captures."""
+    code, scope = function.__code__, function.__globals__
+    found = {name: scope[name] for name in sorted(_operands(code, "LOAD_GLOBAL") & scope.keys())}
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # the variable has no value yet
+            found[name] = cell.cell_contents
+    parameters = code.co_varnames[: code.co_argcount]
+    found.update(zip(reversed(parameters), reversed(function.__defaults__ or ()), strict=False))
+    return found | (function.__kwdefaults__ or {})
+
+
+class _Probe(Pickler):
+    """Measures a value without its owners, to which it may refer."""
+
+    def size(self, value: object, owners: set[int]) -> int | None:
+        """Returns the bytes of the pickle, or None if there is none."""
+        self.owners = owners
+        try:
+            self.dump(value)
+        except Exception:
+            return None
+        return self.data.tell()
+
+    def persistent_id(self, value: object) -> int | None:
+        return 0 if id(value) in self.owners else None
+
+
+def _blame(parts: Iterable[tuple[str, Any]], is_guilty: Callable[[int | None], bool]) -> str:
+    """Follows the parts whose size is guilty, and describes the innermost."""
+    owners: set[int] = set()
+    culprit = function = ""
+    for _ in range(_SEARCH_DEPTH):
+        for path, value in itertools.islice(parts, _SEARCH_WIDTH):
+            if is_guilty(_Probe().size(value, owners)):
+                culprit = f"the variable `{path}` of {function}" if function else f"`{path}`"
+                break
+        else:
+            break
+        if isinstance(value, FunctionType):
+            function = value.__qualname__.rpartition("<locals>.")[2]
+        owners.add(id(value))
+        parts = _parts(path, value)
+    return culprit
+
+
+def _parts(path: str, value: Any) -> Iterable[tuple[str, object]]:
+    """Returns the parts of a value, each with the expression that names it."""
+    if isinstance(value, FunctionType):
+        return variables(value).items()
+    if isinstance(value, MethodType):
+        return [("self", value.__self__), (path, value.__func__)]
+    if isinstance(value, functools.partial):
+        return [(path, value.func), ("args", value.args), *value.keywords.items()]
+    if isinstance(value, dict):
+        return ((f"{path}[{key!r:.40}]", item) for key, item in value.items())
+    if isinstance(value, (list, tuple)):
+        return ((f"{path}[{index}]", item) for index, item in enumerate(value))
+    attributes = getattr(value, "__dict__", {})
+    classes = value.__bases__ if isinstance(value, type) else [type(value)]
+    parts = [(f"{path}.{name}", item) for name, item in attributes.items() if name != "_abc_impl"]
+    return parts + [(cls.__name__, cls) for cls in classes]

@@ -29,7 +29,9 @@ def read(target: Target, source: Any, options: Mapping[str, Any]) -> Dataset:
     return Dataset(Pipeline(target, sources_of(source), options=options))
 
 
-def query(target: Target, query: str, tables: Mapping[str, Any] | None, options: Mapping[str, Any]) -> Dataset:
+def query(
+    target: Target, query: str, tables: Mapping[str, Any] | None, options: Mapping[str, Any]
+) -> Dataset:
     """Returns the Dataset of a query."""
     return Dataset(Pipeline(target)).sql(query, tables, **options)
 
@@ -113,7 +115,7 @@ class Dataset:
 
         shipped = Function(function, args, kwargs)
         fields = {"columns": columns or columns_of(function), "cpus": cpus, "gpus": gpus}
-        call = Call(_name(function), shipped, fields, {"threads": threads})
+        call = Call(shipped, fields, {"threads": threads})
         return Dataset(self._pipeline.then(call, **options))
 
     def map_batches(  # type: ignore[misc]  # `format` hides the option of that name
@@ -148,7 +150,7 @@ class Dataset:
         """
         fields = {"columns": columns, "cpus": cpus, "gpus": gpus}
         python_options = {"batches": True, "size": size, "format": format, "threads": threads}
-        call = Call(_name(function), Function(function, args, kwargs), fields, python_options)
+        call = Call(Function(function, args, kwargs), fields, python_options)
         return Dataset(self._pipeline.then(call, **options))
 
     def write(self, output: str | os.PathLike[str], **options: Unpack[Options]) -> Run:
@@ -184,7 +186,9 @@ class Dataset:
         """
         if (enough := operator.index(n)) < 0:
             raise ValueError(f"n can't be negative: {n}")
-        options = {name: value for name, value in self._pipeline.options.items() if name not in _STORE_OPTIONS}
+        options = {
+            name: value for name, value in self._pipeline.options.items() if name not in _STORE_OPTIONS
+        }
         while True:
             pipeline, parts = replace(self._pipeline, options=options).limited(enough)
             first = Dataset(pipeline.then(f"FROM input LIMIT {n}"))
@@ -274,7 +278,3 @@ class _Text(str):
 
     def __repr__(self) -> str:
         return str(self)
-
-
-def _name(function: object) -> str:
-    return getattr(function, "__name__", type(function).__name__)

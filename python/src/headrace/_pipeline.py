@@ -22,13 +22,12 @@ from ._job import Job, Run, Target
 class Call:
     """A stage that calls a function. `fields` and `python_options` are as in the job file."""
 
-    name: str
     function: Function
     fields: Mapping[str, Any]
     python_options: Mapping[str, Any]
 
     def __repr__(self) -> str:
-        return f"{'map_batches' if self.python_options.get('batches') else 'map'}({self.name})"
+        return f"{'map_batches' if self.python_options.get('batches') else 'map'}({self.function.name})"
 
     def stage(self, job: Job) -> dict[str, Any]:
         """Returns the stage of the job file."""
@@ -37,11 +36,6 @@ class Call:
         # With the format files, the engine reads the files only for a module that has this word.
         options["module"] += "\n# content\n"
         return stage
-
-    def replay(self, argument: Any) -> Any:
-        """Calls the function in this process."""
-        result = self.function.local()(argument)
-        return list(result) if isinstance(result, Iterator) else result
 
     def argument(self, encoded: bytes, trusted: bool) -> Any:
         """Decodes the argument of a failed call."""
@@ -117,7 +111,9 @@ class Pipeline:
             job.start(spec, restore=partial(self._restore, calls), **{**self.options, **flags})
             yield job
 
-    def _restore(self, calls: dict[str, Call], letter: dict[str, Any]) -> tuple[Any, Callable[[], Any]] | None:
+    def _restore(
+        self, calls: dict[str, Call], letter: dict[str, Any]
+    ) -> tuple[Any, Callable[[], Any]] | None:
         failed = letter["failure"].get("call", {})
         if not (call := calls.get(failed.get("function", ""))):
             return None
@@ -127,7 +123,7 @@ class Pipeline:
             argument = partial(call.file_argument, letter["file"])
         else:
             return letter.get("record"), _refuse_large
-        return argument(), lambda: call.replay(argument())
+        return argument(), lambda: call.function.local()(argument())
 
     def _gets_own_files(self, call: Call) -> bool:
         """Reports whether a function's records are files, which its failures may name for reading."""

@@ -161,7 +161,7 @@ def for_frames(result: IO[bytes]) -> Any:
             columns[i] = column
     schema = schema.modify(children=fields)
     rebuilt = [na.c_array_from_buffers(schema, n, [None], children=columns) for n, columns in parts]
-    return na.ArrayStream(na.Array.from_chunks(rebuilt, schema))
+    return na.ArrayStream(na.Array.from_chunks(rebuilt, None if rebuilt else schema))
 
 
 def _in_64_bits(column: Any, field: Any) -> Any:

@@ -1,6 +1,7 @@
 """Runs a query, a function or a model over all of your data, on this machine or on many."""
 
 from ._client import Client, connect, ssh
+from ._dataset import Dataset
 from ._errors import BadInput, JobError, Run
 from ._inside import BadRecord, cpus, table
 from ._job import Target as _Target
@@ -10,6 +11,7 @@ __all__ = [
     "BadInput",
     "BadRecord",
     "Client",
+    "Dataset",
     "JobError",
     "Options",
     "Run",

@@ -77,12 +77,15 @@ class Dataset:
             tables: Further tables by name: each a path, a pattern or a DataFrame.
             **options: The job's options.
         """
+        return self._then(query, tables, options)
+
+    def _then(self, stage: str | Call, tables: Mapping[str, Any] | None, options: Options) -> Dataset:
         named = dict(self._pipeline.tables)
         for name, data in (tables or {}).items():
             table = source_of(data)
             if named.setdefault(name, table) != table:
-                raise ValueError(f"an earlier query already has the table {name}: omit it, or rename it")
-        return Dataset(replace(self._pipeline.then(query, **options), tables=named))
+                raise ValueError(f"an earlier stage already has the table {name}: omit it, or rename it")
+        return Dataset(replace(self._pipeline.then(stage, **options), tables=named))
 
     def map(
         self,
@@ -90,8 +93,9 @@ class Dataset:
         *,
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
+        tables: Mapping[str, Any] | None = None,
         columns: str | None = None,
-        threads: bool | None = None,
+        threads: bool = False,
         cpus: int | None = None,
         gpus: float | None = None,
         **options: Unpack[Options],
@@ -103,6 +107,7 @@ class Dataset:
                 or yields records. It may be async, or a class that is made once in each process.
             args: Arguments for the class, or for each call after the record.
             kwargs: The same by name.
+            tables: Paths or DataFrames by name, which the function gets from `mill.table(name)`.
             columns: The columns of the results, such as `"id BIGINT, name VARCHAR"`. By default they
                 come from a return annotation that is a dataclass, a TypedDict or a NamedTuple. Without
                 either, the results wait until all calls have ended.
@@ -115,8 +120,8 @@ class Dataset:
 
         shipped = Function(function, args, kwargs)
         fields = {"columns": columns or columns_of(function), "cpus": cpus, "gpus": gpus}
-        call = Call(shipped, fields, {"threads": threads})
-        return Dataset(self._pipeline.then(call, **options))
+        call = Call(shipped, fields, {"threads": threads or None})
+        return self._then(call, tables, options)
 
     def map_batches(  # type: ignore[misc]  # `format` hides the option of that name
         self,
@@ -126,8 +131,9 @@ class Dataset:
         format: Literal["numpy", "arrow", "pandas", "polars"] = "numpy",
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
+        tables: Mapping[str, Any] | None = None,
         columns: str | None = None,
-        threads: bool | None = None,
+        threads: bool = False,
         cpus: int | None = None,
         gpus: float | None = None,
         **options: Unpack[Options],
@@ -141,6 +147,7 @@ class Dataset:
             format: The type of the argument. `"numpy"` is a `dict` with an array for each column.
             args: Arguments for the class, or for each call after the batch.
             kwargs: The same by name.
+            tables: Paths or DataFrames by name, which the function gets from `mill.table(name)`.
             columns: The columns of the results, such as `"vector FLOAT[384]"`. Without them, the
                 results wait until all calls have ended.
             threads: Runs the calls in threads of one process.
@@ -149,9 +156,9 @@ class Dataset:
             **options: The job's options.
         """
         fields = {"columns": columns, "cpus": cpus, "gpus": gpus}
-        python_options = {"batches": True, "size": size, "format": format, "threads": threads}
+        python_options = {"batches": True, "size": size, "format": format, "threads": threads or None}
         call = Call(Function(function, args, kwargs), fields, python_options)
-        return Dataset(self._pipeline.then(call, **options))
+        return self._then(call, tables, options)
 
     def write(self, output: str | os.PathLike[str], **options: Unpack[Options]) -> Run:
         """Writes the records, and returns the job's statistics and bad records.

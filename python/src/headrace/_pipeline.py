@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import base64
+import binascii
 import contextlib
 import os
-import shutil
-import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -118,7 +116,7 @@ class Pipeline:
         if not (call := calls.get(failed.get("function", ""))):
             return None
         if failed["argument"]:
-            argument = partial(call.argument, base64.b64decode(failed["argument"]), self.target.trusted)
+            argument = partial(call.argument, binascii.a2b_base64(failed["argument"]), self.target.trusted)
         elif self._gets_own_files(call) and os.path.isfile(letter["file"]):
             argument = partial(call.file_argument, letter["file"])
         else:
@@ -145,6 +143,9 @@ class Pipeline:
 
     def result(self) -> tuple[IO[bytes], Run]:
         """Runs the job to its end. Returns a file without a name that holds the result as Arrow."""
+        import shutil
+        import tempfile
+
         with contextlib.ExitStack() as on_failure, self.started(output_format="arrow") as job:
             file = on_failure.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(job.output, file)

@@ -1,6 +1,7 @@
 package runner
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -46,9 +47,10 @@ func fingerprintWith(spec *pb.JobSpec, files []*pb.Fragment) fingerprint {
 			f.Code[path] = fileVersion(path)
 		}
 	}
-	for function, text := range modulesOf(spec) {
-		path, _, _ := api.SplitPython(function)
-		f.Code[path] = hashOf([]byte(text))
+	for _, stage := range api.Stages(spec) {
+		if path, _, ok := api.SplitPython(stage.GetPython()); ok {
+			f.Code[path] = hashOf([]byte(cmp.Or(directive(stage, "version"), stage.GetPythonOptions().GetModule())))
+		}
 	}
 	hash := sha256.New()
 	for _, file := range files {

@@ -91,6 +91,9 @@ func hostSetup(spec *pb.JobSpec, local Local) (*rpc.GetSetupResponse, map[string
 		}
 		paths = append(paths, namedFiles(stage, folders)...)
 	}
+	for _, path := range attachments(spec) {
+		paths, folders = append(paths, path), append(folders, filepath.Dir(path))
+	}
 	for _, folder := range folders {
 		setup.PythonPath = append(setup.PythonPath, absolute(workDir, folder))
 	}

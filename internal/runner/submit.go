@@ -72,7 +72,7 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 	if err := makePathsAbsolute(r.spec); err != nil {
 		return err
 	}
-	if !s.Upload && len(resultInputs(r.spec)) == 0 {
+	if !s.Upload && len(resultInputs(r.spec))+len(attachments(r.spec)) == 0 {
 		return r.submitToCluster(ctx, s)
 	}
 	return temp.With(func(folder string) error {
@@ -159,7 +159,7 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 		s.Folder = location.Clean(absolute(workDir, s.GetFolder()))
 	}
 	for _, stage := range api.Stages(spec) {
-		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) {
+		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) && !isGenerated(stage) {
 			p.Python = filepath.Join(workDir, p.Python)
 		}
 	}

@@ -180,7 +180,8 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 			return nil, err
 		}
 	}
-	return u.files, nil
+	err = u.addAttachments(r.spec)
+	return u.files, err
 }
 
 // withoutURLs returns a source with only its local entries. Workers read the others themselves.
@@ -240,7 +241,7 @@ func lakeProblem(src *pb.Source, files []*pb.Fragment) error {
 // that the file imports.
 func (u *uploadList) addPrograms(stage *pb.Stage) error {
 	if path, function, ok := api.SplitPython(stage.GetPython()); ok {
-		if len(localImports(path)) == 0 && len(u.programs) == 0 {
+		if isGenerated(stage) || len(localImports(path)) == 0 && len(u.programs) == 0 {
 			return nil // nothing to upload: the spec already contains the Python file's text
 		}
 		if err := u.addWithImports(path); err != nil {

@@ -1,0 +1,52 @@
+package runner
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// isGenerated reports whether a stage's Python module has no file. As in Python, its name is then in angle
+// brackets. The package headrace makes such modules of pickled functions.
+func isGenerated(stage *pb.Stage) bool {
+	path, _, _ := api.SplitPython(stage.GetPython())
+	return strings.HasPrefix(path, "<") && strings.HasSuffix(path, ">")
+}
+
+// directive returns the value of "# millrace-NAME: VALUE" among the comments that begin a generated module.
+func directive(stage *pb.Stage, name string) string {
+	for line := range strings.Lines(stage.GetPythonOptions().GetModule()) {
+		if !isGenerated(stage) || !strings.HasPrefix(line, "#") {
+			break
+		}
+		if value, ok := strings.CutPrefix(line, "# millrace-"+name+":"); ok {
+			return strings.TrimSpace(value)
+		}
+	}
+	return ""
+}
+
+// attachments returns the files that a job's generated modules need on every worker.
+func attachments(spec *pb.JobSpec) (paths []string) {
+	for _, stage := range api.Stages(spec) {
+		if path := directive(stage, "attach"); path != "" {
+			paths = append(paths, path)
+		}
+	}
+	return paths
+}
+
+// addAttachments adds a job's attachments, for the folder in which its programs run.
+func (u *uploadList) addAttachments(spec *pb.JobSpec) error {
+	for _, path := range attachments(spec) {
+		info, err := os.Stat(path)
+		if err != nil {
+			return invalid("the attachment of a Python module: %v", err)
+		}
+		u.add(&pb.Upload{Path: path, Name: filepath.Base(path), SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Program: true})
+	}
+	return nil
+}

@@ -205,6 +205,9 @@ func (p *planner) declaring(ctx context.Context, what, text string) ([]*pb.Colum
 	if text == "" {
 		return nil, nil
 	}
+	if text == "line VARCHAR" { // starting DuckDB would be much of a small job's time
+		return []*pb.Column{{Name: "line", Type: "VARCHAR"}}, nil
+	}
 	if err := p.openSQL(ctx); err != nil {
 		return nil, err
 	}

@@ -5,6 +5,7 @@ from ._dataset import Dataset
 from ._errors import BadInput, JobError, Run
 from ._inside import BadRecord, cpus, table
 from ._job import Target as _Target
+from ._map import Results
 from ._options import Options
 
 __all__ = [
@@ -14,6 +15,7 @@ __all__ = [
     "Dataset",
     "JobError",
     "Options",
+    "Results",
     "Run",
     "connect",
     "cpus",

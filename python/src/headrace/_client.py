@@ -91,7 +91,7 @@ class Client:
 
         Args:
             function: May be a lambda, async, or a class that is made once in each process.
-            items: Any values that can be pickled.
+            items: Any values that can be pickled. All are read before the first call.
             args: Arguments for the class, or for each call after the item.
             kwargs: The same by name.
             threads: Runs the calls in threads of one process, for a function that mostly waits.

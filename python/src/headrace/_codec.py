@@ -1,0 +1,126 @@
+"""How the items and the results of `map` travel as lines.
+
+An item is one line: an int as its digits, a printable str between quotes, and any other value as a
+pickle in base64. A line of the output is a pickled list of consecutive results, in base64. In that
+list, a bytes value is the pickle of a result, and any other value is the result itself.
+
+The text of this module goes to the workers, so it imports nothing of the package.
+"""
+
+from __future__ import annotations
+
+import binascii
+import io
+import pickle
+from collections.abc import Callable, Sequence
+from types import GeneratorType
+
+TYPE_CHECKING = False  # importing typing would delay the start of each process
+if TYPE_CHECKING:
+    from typing import Any
+
+PROTOCOL = 5
+
+
+class NotPlain(Exception):
+    """A value has a part that is not of a built-in type."""
+
+
+class PlainPickler(pickle.Pickler):
+    """Pickles values of built-in types, several times faster than cloudpickle."""
+
+    def reducer_override(self, value: object) -> Any:
+        raise NotPlain
+
+
+def to_line(data: bytes) -> str:
+    """Returns a pickle as text."""
+    return binascii.b2a_base64(data, newline=False).decode()
+
+
+class Codec:
+    """Converts items and results. The engine calls `bind`, `encode` and `join`.
+
+    Attributes:
+        shared: The classes and functions that both sides have, although they can't be imported.
+            Pickles name them by their index. A copy in each pickle would be slow, and would replace
+            the methods of the caller's class on its way back.
+    """
+
+    def __init__(self, shared: Sequence[object] = ()) -> None:
+        self.shared = list(shared)
+        self.indexes = {id(value): index for index, value in enumerate(shared)}
+        self.pickler: Any = None
+
+    def persistent_id(self, value: Any) -> object:
+        """Returns the index of a value in `shared`, or None."""
+        return self.indexes.get(id(value))
+
+    def dumps(self, value: object) -> bytes:
+        """Pickles an item or a result."""
+        data = io.BytesIO()
+        try:
+            PlainPickler(data, PROTOCOL).dump(value)
+            return data.getvalue()
+        except NotPlain:
+            pass
+        return self.dumps_any(value)
+
+    def dumps_any(self, value: object) -> bytes:
+        """Pickles a value with cloudpickle, and asks `persistent_id` about each of its parts."""
+        data = io.BytesIO()
+        if self.pickler is None:
+            import cloudpickle
+
+            self.pickler = type("Pickler", (cloudpickle.Pickler,), {"persistent_id": self.persistent_id})
+        self.pickler(data, PROTOCOL).dump(value)
+        return data.getvalue()
+
+    def line(self, item: object) -> str:
+        """Returns the line of an item. Messages of the engine show it, so it is readable if possible."""
+        if type(item) is int and item.bit_length() <= 64:
+            return str(item)
+        if type(item) is str and item.isprintable():
+            return f"'{item}'"
+        return to_line(self.dumps(item))
+
+    def item(self, line: str) -> Any:
+        """Returns the item of a line."""
+        if line[0] == "'":
+            return line[1:-1]
+        if line[0] != "g":  # the first letter of every pickle
+            return int(line)
+        unpickler = Unpickler(io.BytesIO(binascii.a2b_base64(line)))
+        unpickler.shared = self.shared
+        return unpickler.load()
+
+    def bind(self, function: Callable[[Any], Any], lines: list[str]) -> tuple[Callable[[Any], Any], Any]:
+        """Returns what to call for the lines. Unpickling is part of each call, because it can fail."""
+        try:
+            return function, list(map(int, lines))
+        except ValueError:
+            return lambda line: function(self.item(line)), lines
+
+    def encode(self, result: object) -> str | bytes:
+        """Pickles a result before the next call can change it."""
+        if type(result) is str:
+            return result
+        if type(result) is GeneratorType:
+            result = list(result)
+        try:
+            return self.dumps(result)
+        except Exception as error:
+            raise TypeError(f"the result of type {type(result).__name__} can't be pickled: {error}") from None
+
+    def join(self, results: list[object]) -> str:
+        """Returns the line of consecutive results."""
+        return to_line(pickle.dumps(results, PROTOCOL))
+
+
+class Unpickler(pickle.Unpickler):
+    """Unpickles an item. A persistent ID is an index in `shared`, or a set's type and sorted values."""
+
+    shared: Sequence[object]
+
+    def persistent_load(self, pid: Any) -> object:
+        return self.shared[pid] if type(pid) is int else pid[0](pid[1])

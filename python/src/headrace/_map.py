@@ -1,0 +1,192 @@
+"""Calls a function for each item: writes the items to a file of lines, and decodes the job's output."""
+
+from __future__ import annotations
+
+import binascii
+import itertools
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache, partial
+from pathlib import Path
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from . import _codec
+from ._errors import BadInput
+from ._job import Job, Target
+
+if TYPE_CHECKING:
+    from ._function import Function
+
+T = TypeVar("T", covariant=True)
+
+_RANGE_CHUNK = 4096  # numbers that are formatted at once
+_LONG_LINE = 1 << 20  # characters from which the job sets its own limit on records
+
+
+class Results(Iterator[T]):
+    """The results of `map`, in the order of the items. They can be read once.
+
+    The job runs ahead of the loop that reads them. Closing or dropping this iterator stops the job, so
+    read it to its end even if you need no results.
+
+    Examples:
+        >>> import headrace as mill
+        >>> results = mill.map(int, ["1", "two", "3"], max_bad=1, retries=0)
+        >>> list(results)
+        [1, 3]
+        >>> results.bad[0].input
+        'two'
+    """
+
+    def __init__(self, job: Job, shared: Sequence[object]) -> None:
+        self._job = job
+        self._outcome: list[list[BadInput]] = []
+        # The generator must not refer to self, or a dropped iterator would wait for the garbage collector.
+        self._values: Generator[T, None, None] = _read(job, shared, self._outcome.append)
+
+    @property
+    def bad(self) -> list[BadInput]:
+        """The items that `max_bad=` has set aside. They have no result, so `zip(items, results)` is wrong."""
+        if not self._outcome:
+            raise RuntimeError("the bad items are known when the job is done: read all results first")
+        return self._outcome[0]
+
+    def close(self) -> None:
+        """Stops the job."""
+        self._job.close()
+        self._values.close()
+
+    def __iter__(self) -> Iterator[T]:
+        return self._values
+
+    def __next__(self) -> T:
+        return next(self._values)
+
+    def __enter__(self) -> Results[T]:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return "<Results of map: read them with a loop or list()>"
+
+
+def _read(
+    job: Job, shared: Sequence[object], done: Callable[[list[BadInput]], None]
+) -> Generator[Any, None, None]:
+    from ._unpickle import loads
+
+    trusted = job.target.trusted
+    with job:
+        for line in job.output:
+            if not line.endswith(b"\n"):  # the program has died, which `wait` reports
+                break
+            for value in loads(binascii.a2b_base64(line), trusted):
+                yield loads(value, trusted, shared) if type(value) is bytes else value
+        done(job.wait().bad)
+
+
+class _ItemWriter(_codec.Codec):
+    """Writes items, and collects the caller's own classes and functions among them."""
+
+    def __init__(self, stable: bool) -> None:
+        super().__init__()
+        self.stable = stable  # equal items must give the same file in each run
+
+    def dumps(self, value: object) -> bytes:
+        return self.dumps_any(value) if self.stable else super().dumps(value)
+
+    def persistent_id(self, value: Any) -> object:
+        if isinstance(value, (type, FunctionType)):
+            if id(value) not in self.indexes and _is_own(value):
+                self.indexes[id(value)] = len(self.shared)
+                self.shared.append(value)
+        elif self.stable and type(value) in (set, frozenset) and set(map(type, value)) == {str}:
+            return type(value), sorted(value)
+        return super().persistent_id(value)
+
+    def write(self, items: Iterable[object], path: Path) -> int:
+        """Writes a line for each item, and returns the length of the longest; 0 for a range."""
+        longest = 0
+        with open(path, "w", encoding="utf-8") as file:
+            if isinstance(items, range):
+                for first in range(0, len(items), _RANGE_CHUNK):
+                    numbers = tuple(items[first : first + _RANGE_CHUNK])
+                    file.write("%d\n" * len(numbers) % numbers)
+                return longest
+            for index, item in enumerate(items):
+                try:
+                    line = self.line(item)
+                except Exception as error:
+                    raise TypeError(f"the item at index {index} can't be pickled: {error}") from error
+                file.write(line + "\n")
+                if len(line) > longest:
+                    longest = len(line)
+        return longest
+
+
+@lru_cache(256)
+def _is_own(value: type | FunctionType) -> bool:
+    """Reports whether a definition travels with the function. Closures don't: each item may have its own."""
+    from ._modules import is_own
+
+    if "<" in value.__qualname__:
+        return isinstance(value, type)
+    return value.__module__ == "__main__" or is_own(value.__module__ or "")
+
+
+def _restore(function: Function, path: Path, letter: dict[str, Any]) -> tuple[Any, Callable[[], Any]] | None:
+    """Finds a failed item in the caller's own file, so its size and the workers' honesty don't matter."""
+    if (offset := int(letter.get("offset", -1))) < 0:
+        return None
+    with open(path, "rb") as file:
+        file.seek(max(offset - 1, 0))
+        if offset and file.read(1) != b"\n":  # the middle of an item could be any pickle
+            return None
+        item = partial(_codec.Codec(function.shared).item, file.readline()[:-1].decode())
+    return item(), lambda: function.local()(item())
+
+
+def _stage(function: Function, job: Job, threads: bool) -> dict[str, Any]:
+    stage = function.stage(job)
+    options = stage["python_options"]
+    text = Path(_codec.__file__).read_text(encoding="utf-8")
+    options["module"] += f"\nexec({text!r}, _codec := {{}})\n__millrace_codec__ = _codec['Codec'](shared)\n"
+    if threads:
+        options["threads"] = True
+    return {**stage, "columns": "line VARCHAR"}
+
+
+def start(
+    target: Target,
+    call: Callable[..., Any],
+    items: Iterable[Any],
+    *,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None,
+    threads: bool,
+    **options: Any,
+) -> Results[Any]:
+    """Reads all items, and starts the job."""
+    from ._function import Function
+
+    if not callable(call):
+        raise TypeError(f"map takes a function and then the items, but got a {type(call).__name__} first")
+    if isinstance(items, (itertools.count, itertools.cycle)):
+        raise ValueError("map reads all items before it starts: limit them with itertools.islice")
+    job = Job(target)
+    try:
+        path = job.folder / "items"
+        given = {**target.options, **options}
+        writer = _ItemWriter(stable=bool(given.get("store") or given.get("key")))
+        source: dict[str, Any] = {"files": [str(path)], "format": "lines"}
+        if (longest := writer.write(items, path)) > _LONG_LINE:
+            source["max_record_bytes"] = min(4 * longest, 1 << 30)  # a character has up to 4 bytes
+        function = Function(call, args, kwargs, shared=writer.shared)
+        spec = {"source": source, "stages": [_stage(function, job, threads)]}
+        job.start(spec, restore=partial(_restore, function, path), output_format="lines", **options)
+        return Results(job, function.shared)
+    except BaseException:
+        job.close()
+        raise

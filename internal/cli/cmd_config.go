@@ -199,9 +199,10 @@ func settingTable(list []settingJSON) *view.Table {
 }
 
 // notSettings lists the MILLRACE_ environment variables that are valid but are not settings. CONFIG
-// names the config file. Millrace sets the others for the programs that a job runs.
+// names the config file, and PROGRAM is for the Python package. Millrace sets the others for the
+// programs that a job runs.
 var notSettings = []string{
-	"CONFIG", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
+	"CONFIG", "PROGRAM", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
 }
 
 // serviceLink matches the NAME=VALUE that Kubernetes sets in a pod for each Service, such as one named millrace.

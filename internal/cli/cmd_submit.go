@@ -61,7 +61,7 @@ const submitExample = `  # Count requests by status, and wait for the result
 // removes the flags for local jobs, such as --slots, and adds the flags for clusters.
 func submitGroups() []flagGroup {
 	groups := []flagGroup{
-		{"Submit the job", []string{"wait", "upload", "upload-file", "keep", "key", "cancel-on-interrupt"}},
+		{"Submit the job", []string{"wait", "upload", "upload-file", "upload-table", "keep", "key", "cancel-on-interrupt"}},
 	}
 	for _, group := range runGroups {
 		group.flags = slices.DeleteFunc(slices.Clone(group.flags), func(name string) bool {
@@ -106,6 +106,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.BoolVar(&o.CancelOnInterrupt, "cancel-on-interrupt", false, "with --wait, cancel the job on Ctrl-C or SIGTERM")
 	f.BoolVar(&o.Upload, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
 	f.StringArrayVar(&o.Files, "upload-file", nil, "also upload this `file` or folder for the program or function, such as a model; implies --upload (repeatable)")
+	f.StringArrayVar(&o.Tables, "upload-table", nil, "upload only the --table of this `name`, while the workers read the other files (repeatable)")
 	f.StringVar(&o.Key, "key", "", "an idempotency key: submitting again with the same `text` returns the same job")
 	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	f.VarP(settings.Func("time", func(s string) error {

@@ -210,8 +210,12 @@ func (r *reporter) shouldExplainWaiting() bool { return !r.options.quiet || r.sp
 // message that is marked as a hint. An empty message is ignored.
 func (r *reporter) note(text string, hint bool) {
 	if text != "" {
-		r.handle(&pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_Note{Note: &pb.Note{Text: strings.ToValidUTF8(text, "?"), Hint: hint}}})
+		r.handle(noteEvent(text, hint))
 	}
+}
+
+func noteEvent(text string, hint bool) *pb.Event {
+	return &pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_Note{Note: &pb.Note{Text: strings.ToValidUTF8(text, "?"), Hint: hint}}}
 }
 
 // handle writes an event to the --events file. Depending on the event's kind, it also updates the
@@ -239,6 +243,9 @@ func (r *reporter) handle(event *pb.Event) {
 			r.lettersErr = view.WriteJSONLine(r.deadLetters, e.DeadLetter)
 		}
 	case *pb.Event_End:
+		for _, warning := range view.Warnings(e.End.GetJob()) {
+			r.app.events.write(noteEvent(warning, true))
+		}
 		r.summary = e.End
 		r.bar.stop()
 	}
@@ -389,7 +396,13 @@ func (r *reporter) printProblems() {
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		reword := func(message string) string { return r.options.query.WithPlace(jobflags.WithFlagNames(message)) }
 		view.WriteFailure(stderr, "the job", r.live.withoutShown(job.GetFailure()), reword)
-		view.WriteHints(stderr, r.failureHint(job.GetFailure()), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.uploadHint(), r.retryHint())
+		hints := []string{r.failureHint(job.GetFailure()), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.uploadHint(), r.retryHint()}
+		view.WriteHints(stderr, hints...)
+		for _, hint := range hints {
+			if hint != "" {
+				r.app.events.write(noteEvent(hint, true))
+			}
+		}
 	}
 	switch {
 	case r.options.quiet && !r.hasBadRecords():

@@ -28,6 +28,8 @@ type Submission struct {
 	Upload bool
 	// Files are further files and folders for the job's programs. They imply Upload.
 	Files []string
+	// Tables names the tables to upload even without Upload.
+	Tables []string
 	// Wait makes Submit wait until the job ends, and read the job's result.
 	Wait bool
 	// CancelOnInterrupt cancels the job if the user interrupts the wait. If it is false, an interruption
@@ -72,7 +74,7 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 	if err := makePathsAbsolute(r.spec); err != nil {
 		return err
 	}
-	if !s.Upload && len(resultInputs(r.spec))+len(attachments(r.spec)) == 0 {
+	if !s.Upload && len(s.Tables)+len(resultInputs(r.spec))+len(attachments(r.spec)) == 0 {
 		return r.submitToCluster(ctx, s)
 	}
 	return temp.With(func(folder string) error {
@@ -82,6 +84,11 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 		toUpload, err := r.copyResults(ctx, folder)
 		if err != nil {
 			return err
+		}
+		for _, name := range s.Tables {
+			if toUpload.Tables[name] = r.spec.GetTables()[name]; toUpload.Tables[name] == "" {
+				return invalid("--upload-table: the job has no table %q: add --table %[1]s=FILE", name)
+			}
 		}
 		if s.Upload {
 			toUpload = r.spec

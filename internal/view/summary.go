@@ -16,12 +16,11 @@ import (
 func Summary(summary *pb.Summary) string {
 	var b strings.Builder
 	job, stats := summary.GetJob(), summary.GetJob().GetStats()
-	for _, note := range job.GetNotes() {
+	for _, note := range Warnings(job) {
 		if strings.HasPrefix(note, api.RestartNotePrefix) {
-			fmt.Fprintf(&b, "millrace: the job %s\n", Plain(note))
-		} else if strings.HasPrefix(note, api.SkipNotePrefix) || strings.HasPrefix(note, api.GuessNotePrefix) || strings.HasPrefix(note, api.UniteNotePrefix) || strings.HasPrefix(note, api.ChangeNotePrefix) {
-			fmt.Fprintln(&b, Plain(note))
+			note = "millrace: the job " + note
 		}
+		fmt.Fprintln(&b, Plain(note))
 	}
 	if saved := summary.GetOutput(); saved.GetFiles() > 0 {
 		fmt.Fprintf(&b, "wrote %s (%s) to %s\n", Count(saved.GetFiles(), "file", "files"), Size(saved.GetBytes()), Plain(saved.GetPath()))
@@ -74,3 +73,16 @@ var durations = regexp.MustCompile(`\b([\d.]+(h|m|s|ms|µs|ns))+\b`)
 // WithoutDurations removes durations such as 59m26.9s from a text. Callers use it to ignore elapsed time
 // when they compare two status messages.
 func WithoutDurations(text string) string { return durations.ReplaceAllString(text, "") }
+
+// Warnings returns the job's notes that the user sees without asking for the plan.
+func Warnings(job *pb.Job) (warnings []string) {
+	for _, note := range job.GetNotes() {
+		for _, prefix := range []string{api.RestartNotePrefix, api.SkipNotePrefix, api.GuessNotePrefix, api.UniteNotePrefix, api.ChangeNotePrefix} {
+			if strings.HasPrefix(note, prefix) {
+				warnings = append(warnings, note)
+				break
+			}
+		}
+	}
+	return warnings
+}

@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class Client:
-    """Runs jobs in one place. `connect` and `ssh` return one. It holds no connection, and needs no closing."""
+    """Runs jobs in one place. `connect` and `ssh` return one. It needs no closing."""
 
     def __init__(self, target: Target) -> None:
         self._target = target

@@ -123,8 +123,9 @@ class Job:
     def _for_cluster(self, spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, Any]:
         if flags.pop("store", None):
             self._events.note("store= is ignored, because a cluster has its own store", hint=True)
-        if self.folder.name in str([spec.get("source"), spec.get("tables"), flags.get("table")]):
+        if any(map(self._holds, spec.get("source", {}).get("files", []))):
             flags["upload"] = True
+        flags["upload_table"] = [name for name, path in spec.get("tables", {}).items() if self._holds(path)]
         return {**flags, "wait": True, "cancel_on_interrupt": True}
 
     def wait(self) -> Run:
@@ -144,4 +145,6 @@ class Job:
             if not run.id:  # a job's own error may quote flags of the user's programs
                 message = with_option_names(message.partition("\nSee: ")[0])
             raise error_of(run, message.replace(f"{self.folder.resolve()}/", ""), events.hints, self._restore)
+        if run.bad:
+            events.note(f"bad inputs set aside: {len(run.bad):,}; see .bad", hint=True)
         return run

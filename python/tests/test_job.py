@@ -1,0 +1,166 @@
+"""A job's errors, messages and progress, and that nothing outlives it."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from conftest import until
+
+import headrace as mill
+from headrace import _program, _progress
+from headrace._job import Job, Target
+
+LOCAL = Target()
+
+# The caller of a job whose function prints its own and the engine's process ID, and then hangs.
+CALLER = """
+import os, sys
+from headrace._job import Job, Target
+module = 'import os, signal\\ndef f(x): print(os.getpid(), os.getppid(), flush=True); signal.pause()'
+job = Job(Target('cluster', {'server': sys.argv[1]}) if sys.argv[1:] else Target())
+(items := job.folder / 'items.txt').write_text('1')
+stage = {'python': 'f.py:f', 'python_options': {'module': module}}
+job.start({'source': {'files': [str(items)]}, 'stages': [stage]}, quiet=True, name='orphan')
+if not os.fork():
+    os.closerange(1, 3)
+    os.read(0, 1)
+    sys.exit()
+print(job.folder, flush=True)
+job.wait()
+"""
+
+
+def started(body, items="1\n0\n", **flags):
+    job = Job(LOCAL)
+    (path := job.folder / "items.txt").write_text(items)
+    stage = {"python": "f.py:f", "python_options": {"module": f"import os\ndef f(x):\n    {body}\n"}}
+    job.start({"source": {"files": [str(path)]}, "stages": [stage]}, retries=0, **flags)
+    return job
+
+
+def is_running(pid):
+    try:
+        return "zombie" not in Path(f"/proc/{pid}/status").read_text()
+    except OSError:
+        return False
+
+
+@pytest.mark.parametrize("how, on_cluster", [("SIGINT", False), ("SIGKILL", False), ("SIGKILL", True)])
+def test_nothing_outlives_the_caller_even_if_its_fork_does(how, on_cluster, cluster):
+    # A shell's background job ignores SIGINT.
+    script = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)" + CALLER
+    command = [sys.executable, "-W", "ignore", "-c", script, *([cluster.server] if on_cluster else [])]
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    with subprocess.Popen(command, text=True, **pipes) as caller:
+        try:
+            folder = Path(caller.stdout.readline().strip())
+            function, engine = next(line.split() for line in caller.stderr if re.match(r"\d+ \d+$", line))
+            assert is_running(function) and folder.exists()
+        finally:
+            caller.send_signal(signal.Signals[how])
+        until(lambda: not is_running(function) and not folder.exists())
+        if on_cluster:
+            jobs = cluster.ask("list")["jobs"]
+            assert [job["state"] for job in jobs if job["name"] == "orphan"] == ["JOB_STATE_CANCELLED"]
+        else:
+            until(lambda: not is_running(engine))
+
+
+def test_a_dropped_job_stops():
+    job = started("import signal; signal.pause()")
+    folder, engine = job.folder, job._process._child.pid
+    del job
+    assert not folder.exists() and not is_running(engine)
+
+
+def test_an_error_has_the_trace_the_input_and_advice():
+    def restore(letter):
+        return int(letter["record"]), lambda: "again"
+
+    with started("return 1 / int(x)", restore=restore) as job, pytest.raises(mill.JobError) as caught:
+        job.wait()
+    error = caught.value
+    for part in ("return 1 / int(x)", "ZeroDivisionError", "input: 0", "max_bad=N"):
+        assert part in str(error)
+    assert (error.input, error.replay(), error.code) == (0, "again", "FAILED")
+    assert pickle.loads(pickle.dumps(error)).input == 0
+
+
+def test_a_refused_input_does_not_hide_the_outcome(capsys):
+    with started("print('got', x); return 1 / int(x)", restore=lambda _: {}["refused"], max_bad=1) as job:
+        run = job.wait()
+    assert run.records_out == 1 and "ZeroDivisionError" in run.bad[0].trace
+    with pytest.raises(KeyError, match="refused"):
+        run.bad[0].replay()
+    assert "got 1\n" in capsys.readouterr().err
+
+
+def test_a_killed_engine_is_an_error():
+    with started("os.kill(os.getppid(), 9)", "1") as job, pytest.raises(mill.JobError, match="signal 9"):
+        job.wait()
+
+
+def test_a_misspelled_option_gets_a_suggestion():
+    with started("pass", max_bda=1) as job, pytest.raises(mill.JobError, match=r"did you mean.*max_bad"):
+        job.wait()
+
+
+def test_every_option_is_a_flag():
+    helps = b"".join(subprocess.check_output([_program.find(), name, "--help"]) for name in ("run", "submit"))
+    flags = re.findall(r"--(\w+)", re.sub(r"\b-\b", "_", helps.decode()))
+    assert set(mill.Options.__annotations__) <= set(flags)
+
+
+def test_a_store_compares_temporary_inputs_by_content(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    body = "x == 'z' and open('fixed'); os.mkdir(x); return x"  # a second call for an item fails
+    flags = {"store": "state", "slots": 1, "batch_records": 1, "output_format": "lines"}
+    earlier = started(body, "a\nb\nz\n", **flags)
+    with pytest.raises(mill.JobError, match="fixed"):
+        earlier.wait()
+    with started(body, "c\nd\ne\n", **flags) as job:
+        assert job.output.read() == b"c\nd\ne\n"
+    Path("fixed").touch()
+    stable = earlier.folder.resolve()
+    with started(body, "a\nb\nz\n", **flags) as job:
+        assert job.output.read() == b"a\nb\nz\n"
+    assert not stable.exists() and not os.path.lexists(job.folder)
+
+
+def test_only_an_abandoned_folder_is_vacated(tmp_path):
+    with Job(LOCAL) as job:
+        assert not _program._vacate(job.folder)
+    (tmp_path / "items").touch()
+    assert _program._vacate(tmp_path)
+
+
+def test_progress_on_a_terminal(monkeypatch):
+    screen, terminal = os.openpty()
+    with open(screen, "rb") as shown, open(terminal, "w") as stderr, monkeypatch.context() as patch:
+        patch.setattr(_progress, "_DELAY_SECONDS", 0)
+        patch.setattr(sys, "stderr", stderr)
+        patch.setenv("TERM", "xterm")
+        with started("return x") as job:
+            job.wait()
+        print("next", file=stderr, flush=True)
+        text = next(line for line in shown if b"next" in line)
+    assert b"100% 2 of 2 records" in text and text.endswith(b"\r\x1b[Knext\r\n")
+
+
+def test_progress_in_a_notebook(monkeypatch):
+    shown = []
+    handle = SimpleNamespace(update=lambda bundle, raw: shown.append(bundle["text/html"]))
+    monkeypatch.setattr(_progress, "_DELAY_SECONDS", 0)
+    monkeypatch.setattr("IPython.display.display", lambda *_, **__: handle)
+    monkeypatch.setattr("IPython.get_ipython", lambda: SimpleNamespace(kernel=True))
+    with started("return x") as job:
+        job.wait()
+    assert shown[-1].startswith('<progress value="1.000"></progress> 2 of 2 records')

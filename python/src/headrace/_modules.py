@@ -41,8 +41,8 @@ def is_own(name: str) -> bool:
     """Reports whether a top-level module is the caller's own, and not an installed one."""
     if name in (*_TOOLS, "__main__") or not (spec := _spec(name)):
         return False
-    places = spec.submodule_search_locations or ([spec.origin] if spec.has_location else [])
-    return bool(places) and not any(_is_installed(Path(str(place))) for place in places)
+    places = spec.submodule_search_locations or ([str(spec.origin)] if spec.has_location else [])
+    return bool(places) and not any(_is_installed(Path(place)) for place in places)
 
 
 def _is_installed(path: Path) -> bool:

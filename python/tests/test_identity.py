@@ -1,0 +1,118 @@
+"""What `store=` takes for the same function."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+from conftest import until
+
+from headrace._identity import digest
+
+CELL = """
+import abc, collections, dataclasses, enum, functools, re, typing
+import numpy
+
+class Color(enum.Enum):
+    RED = 10
+    BLUE = 11
+
+@dataclasses.dataclass(frozen=True)
+class Rule:
+    name: str
+    words: frozenset = frozenset({"a", "b", "c", "12"})
+
+class Base(abc.ABC, typing.Generic[typing.TypeVar("T")]):
+    @property
+    def limit(self):
+        return 13
+
+RULES = {Rule("x"), Rule("y"), Rule("14"), Color.RED}
+VALUES = [numpy.array([15]), re.compile("16"), collections.deque([17]), collections.OrderedDict(a=18)]
+VALUES.append(VALUES)
+
+@functools.cache
+def helper(n, add=19, *, more=20):
+    return helper(n - 21) if n in {"p", "q", "r", "22"} else [VALUES for _ in RULES]
+
+def adder(n):
+    return lambda: n
+
+class Model(Base):
+    add = staticmethod(adder(23))
+    def __call__(self, n):
+        return helper(n) + super().limit
+"""
+
+
+def digest_of(cell):
+    scope = {"__name__": "__main__"}
+    exec(compile(cell, "<cell>", "exec", dont_inherit=True), scope)
+    return digest(scope["Model"]).hex()
+
+
+def test_each_run_has_the_same_identity():
+    for seed in "12":
+        script = f"# moved\n{CELL}\nfrom headrace._identity import digest\nprint(digest(Model).hex())"
+        env = {**os.environ, "PYTHONHASHSEED": seed}
+        assert subprocess.check_output(
+            [sys.executable, "-c", script], env=env, text=True
+        ).strip() == digest_of(CELL)
+
+
+@pytest.mark.parametrize("number", range(10, 24))
+def test_each_value_is_part_of_the_identity(number):
+    assert digest_of(CELL.replace(str(number), "99")) != digest_of(CELL)
+
+
+SCRIPT = """
+import os, signal, sys
+import headrace as mill
+import helper
+
+WORDS, FACTOR = {"a", "b", "c"}, int(sys.argv[1])
+
+class Scale:
+    def __call__(self, record):
+        n = record["n"]
+        if n == 150 and not os.path.exists("stuck"):
+            open("stuck", "w").close()
+            signal.pause()
+        with open("calls", "a") as calls:
+            print(n, file=calls)
+        return {"n": helper.times(n, FACTOR) + len(WORDS)}
+
+scaled = mill.read("in.csv").map(Scale, columns="n BIGINT")
+scaled.write("out/", output_format="json", store="state", batch_records=10, slots=1)
+"""
+
+
+def test_the_same_line_finishes_after_kill_9(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    temp, helper, calls = tmp_path / "temp", tmp_path / "helper.py", tmp_path / "calls"
+    temp.mkdir()
+    monkeypatch.setenv("TMPDIR", str(temp))
+    (tmp_path / "in.csv").write_text("n\n" + "".join(f"{n}\n" for n in range(200)))
+    (tmp_path / "script.py").write_text(SCRIPT)
+    command = [sys.executable, "script.py"]
+
+    helper.write_text("def times(a, b): return a * b")
+    with subprocess.Popen([*command, "2"]) as caller:
+        until(lambda: os.path.exists("stuck") or caller.poll() is not None)
+        caller.kill()
+    assert caller.returncode == -signal.SIGKILL
+    until(lambda: not list(temp.glob("headrace-*")))
+    calls.unlink()
+
+    for result, factor in [("a", "2"), ("a * b", "3")]:
+        helper.write_text(f"def times(a, b): return {result}")
+        assert "has changed" in subprocess.run([*command, factor], capture_output=True, text=True).stderr
+
+    subprocess.run([*command, "2"], check=True)
+    lines = [line for file in tmp_path.glob("out/part*") for line in file.read_text().splitlines()]
+    assert sorted(json.loads(line)["n"] for line in lines) == [2 * n + 3 for n in range(200)]
+    assert 50 <= len(calls.read_text().split()) < 200

@@ -101,6 +101,15 @@ def test_bad_records_of_each_stage_replay(tmp_path, columns):
             bad.replay()
 
 
+def test_error_has_the_refused_record():
+    def refuse(record):
+        raise mill.BadRecord(mill.table("reasons")[0]["text"])
+
+    with pytest.raises(mill.JobError, match="too small") as caught:
+        list(numbers(1).map(refuse, tables={"reasons": {"text": ["too small"]}}))
+    assert caught.value.input == {"n": 0}
+
+
 def test_large_file_replays(tmp_path):
     (tmp_path / "a.bin").write_bytes(b"a")
     (tmp_path / "b.bin").write_bytes(b"\xff" * 100_000)

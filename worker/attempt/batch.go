@@ -65,6 +65,7 @@ func (b *batch) skip(bad *processor.BadRecord) error {
 		return nil // the rest of the batch may need still wider types
 	}
 	atOnce := b.job.GetStage().GetCut().GetSerial() // a stream's results are visible at once, too
+	b.live.keepFirstCall(bad)
 	if err := b.live.skip(format.ReportOf(bad), b.lease.GetMaySkip(), atOnce); err != nil {
 		return err
 	}

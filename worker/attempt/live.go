@@ -24,6 +24,8 @@ type Live struct {
 	custom map[string]int64
 	bad    []*pb.BadRecord
 	nbad   int64
+	call   *pb.PythonCall // the failed call of bad[0]; nil if it had none
+	trace  string         // of that call
 }
 
 // Progress returns the attempt's progress.
@@ -62,6 +64,15 @@ func (l *Live) count(name string, delta int64) {
 	api.AddCounter(l.custom, name, delta)
 }
 
+// keepFirstCall keeps the call of a record that is about to be skipped, if it is the first one.
+func (l *Live) keepFirstCall(bad *processor.BadRecord) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.nbad == 0 {
+		l.call, l.trace = bad.Call, bad.Trace
+	}
+}
+
 // skip counts a bad record. Unless atOnce is set, it collects api.MaxBadRecords before it fails, so that the
 // user sees several at a time.
 func (l *Live) skip(bad *pb.BadRecord, limit uint64, atOnce bool) error {
@@ -93,7 +104,7 @@ func (l *Live) failure(limit uint64) error {
 		hint = fmt.Sprintf("%d are bad so far, and --max-bad allows only %d more", l.nbad, limit)
 	}
 	f := processor.Fatal("a bad record%s: %s; %s", format.Where(first.GetFile(), first.GetOffset()), first.GetReason(), hint)
-	f.Detail.BadRecords = l.bad
+	f.Detail.BadRecords, f.Detail.Call, f.Detail.Detail = l.bad, l.call, l.trace
 	return f
 }
 

@@ -79,7 +79,9 @@ class Dataset:
         """
         return self._then(query, tables, options)
 
-    def _then(self, stage: str | Call, tables: Mapping[str, Any] | None, options: Options) -> Dataset:
+    def _then(
+        self, stage: str | Call, tables: Mapping[str, Any] | None, options: Mapping[str, Any]
+    ) -> Dataset:
         named = dict(self._pipeline.tables)
         for name, data in (tables or {}).items():
             table = source_of(data)

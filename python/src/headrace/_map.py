@@ -84,7 +84,7 @@ def _read(
                 break
             for value in loads(binascii.a2b_base64(line), trusted):
                 yield loads(value, trusted, shared) if type(value) is bytes else value
-        done(job.wait().bad)
+        done(sorted(job.wait().bad, key=lambda bad: bad.offset))
 
 
 class _ItemWriter(_codec.Codec):
@@ -133,7 +133,7 @@ def _is_own(value: type | FunctionType) -> bool:
 
     if "<" in value.__qualname__:
         return isinstance(value, type)
-    return value.__module__ == "__main__" or is_own(value.__module__ or "")
+    return value.__module__ == "__main__" or is_own((value.__module__ or "").partition(".")[0])
 
 
 def _restore(function: Function, path: Path, letter: dict[str, Any]) -> tuple[Any, Callable[[], Any]] | None:

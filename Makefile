@@ -6,7 +6,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos tpc buckets pools large upgrade fuzz lint proto generate nocgo macos bench check
+.PHONY: help build release image test long race sim combos tpc buckets pools large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -14,7 +14,7 @@ help: ## Print this help.
 build: ## Build the program into bin/.
 	go build -o bin/millrace ./cmd/millrace
 
-release: ## Build archives for Linux with glibc 2.28 into dist/ (ARCH=amd64 for one).
+release: ## Build archives and wheels for Linux with glibc 2.28 into dist/ (ARCH=amd64 for one).
 	scripts/release $(ARCH)
 
 image: ## Build a container image without a daemon (IMAGE=name to push, BASE=image, PROGRAM=file).
@@ -81,7 +81,19 @@ nocgo: ## Test the build without cgo, which has everything but SQL.
 macos: ## Compile for macOS, without cgo.
 	CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build -gcflags='all=-l -dwarf=false' -o /dev/null ./cmd/millrace
 
+python: ## Check the Python package: ruff, mypy, tests, and the examples in its docs.
+	scripts/python check
+
+pythons: ## Test the Python package with the oldest and the newest Python (VERSIONS=3.12 for others).
+	scripts/python versions $(VERSIONS)
+
+notebook: ## Run examples/notebook, with a real model and a cluster.
+	scripts/python notebook
+
+wheel: ## Build the release for this processor, and try its wheel without Go.
+	scripts/release $$(go env GOHOSTARCH)
+
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench
 
-check: lint proto nocgo macos test long race large ## Run everything that CI runs.
+check: lint proto nocgo macos test long python race large ## Run everything that CI runs.

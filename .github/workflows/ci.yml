@@ -40,6 +40,22 @@ jobs:
       - name: Give the caches back to the runner's user, who saves them
         run: sudo chown -R "$USER" "$HOME/go" "$HOME/.cache"
 
+  python:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - uses: mamba-org/setup-micromamba@v2 # for the other Pythons and the compiler
+      - run: make pythons notebook wheel
+
   macos:
     runs-on: macos-15
     timeout-minutes: 45

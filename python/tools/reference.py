@@ -1,0 +1,88 @@
+"""Prints docs/reference/headrace.md, which it makes from the package's docstrings."""
+
+import ast
+import inspect
+import re
+import sys
+import textwrap
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
+import headrace
+
+INTRODUCTION = """\
+# The Python package
+<!-- scripts/python reference writes this page from the docstrings. -->
+
+After `import headrace as mill`, you have the names below. [The guide](../guides/headrace.md) shows them \
+at work, and [the job file's reference](job-file.md) explains the flags behind the options."""
+
+TABLES = {"Args": "parameter", "Attributes": "attribute", "Raises": "error"}
+PUBLIC_PROTOCOLS = ("__iter__", "__arrow_c_stream__")
+
+
+def table(header, rows):
+    lines = [f"| {' | '.join(header)} |", "|---|---|"]
+    for name, text in rows:
+        cell = " ".join(text.split()).replace("|", r"\|")
+        lines.append(f"| `{name}` | {cell} |")
+    return "\n".join(lines)
+
+
+def markdown(docstring):
+    """Yields the paragraphs of a docstring in Google's style."""
+    for part in re.split(r"\n\n(?=\S)", docstring):
+        section = re.fullmatch(r"(\w+):\n(.*)", part, re.S)
+        title, body = (section[1], textwrap.dedent(section[2])) if section else ("", part)
+        if title in TABLES:
+            rows = [entry.split(":", 1) for entry in re.split(r"\n(?=\S)", body)]
+            yield table([TABLES[title], "meaning"], rows)
+        elif body.startswith(">>>"):
+            yield f"```pycon\n{body}\n```"
+        else:
+            yield " ".join(part.split())
+
+
+def signature(node):
+    """Returns a function's parameters with their defaults, and the type of its result."""
+    for parameter in ast.walk(node.args):
+        if isinstance(parameter, ast.arg):
+            parameter.annotation = None
+    parameters = re.sub(r"^self\b(, )?", "", ast.unparse(node.args))
+    return f"```python\n{node.name}({parameters}) -> {ast.unparse(node.returns)}\n```"
+
+
+def describe(name, value):
+    """Yields the paragraphs about a function, a property or a class."""
+    if not value.__doc__:
+        sys.exit(f"{name} has no docstring")
+    yield f"{'###' if '.' in name else '##'} `{name}`"
+    if inspect.isroutine(value):
+        yield signature(parse(value))
+    yield from markdown(inspect.cleandoc(value.__doc__))
+    if value is headrace.Options:
+        fields = [field for field in parse(value).body if isinstance(field, ast.AnnAssign)]
+        yield table(["option", "type"], [(f.target.id, f"`{ast.unparse(f.annotation)}`") for f in fields])
+    elif inspect.isclass(value):
+        for member, method in vars(value).items():
+            is_public = not member.startswith("_") or (member in PUBLIC_PROTOCOLS and method.__doc__)
+            is_listed = getattr(getattr(headrace, member, None), "__func__", None) is method
+            if is_public and not is_listed:
+                yield from describe(f"{name}.{member}", method)
+
+
+def parse(value):
+    return ast.parse(textwrap.dedent(inspect.getsource(value))).body[0]
+
+
+def position(name):
+    """Sorts the main functions first, then the other functions, then the classes."""
+    value = getattr(headrace, name)
+    return not inspect.ismethod(value), inspect.isclass(value), name
+
+
+if __name__ == "__main__":
+    names = sorted(headrace.__all__, key=position)
+    contents = ", ".join(f"[`{name}`](#{name.lower()})" for name in names)
+    paragraphs = [text for name in names for text in describe(name, getattr(headrace, name))]
+    print(INTRODUCTION, contents, *paragraphs, sep="\n\n")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
 import re
@@ -20,15 +21,15 @@ from headrace._job import Job, Target
 
 LOCAL = Target()
 
-# The caller of a job whose function prints its own and the engine's process ID, and then hangs.
+# The caller of a job whose function hangs.
 CALLER = """
 import os, sys
 from headrace._job import Job, Target
-module = 'import os, signal\\ndef f(x): print(os.getpid(), os.getppid(), flush=True); signal.pause()'
+module = 'import signal\\ndef f(x): print("called", flush=True); signal.pause()'
 job = Job(Target('cluster', {'server': sys.argv[1]}) if sys.argv[1:] else Target())
 (items := job.folder / 'items.txt').write_text('1')
 stage = {'python': 'f.py:f', 'python_options': {'module': module}}
-job.start({'source': {'files': [str(items)]}, 'stages': [stage]}, quiet=True, name='orphan')
+job.start({'source': {'files': [str(items)]}, 'stages': [stage]}, name='orphan', env={'F': job.folder})
 if not os.fork():
     os.closerange(1, 3)
     os.read(0, 1)
@@ -46,11 +47,14 @@ def started(body, items="1\n0\n", **flags):
     return job
 
 
-def is_running(pid):
-    try:
-        return "zombie" not in Path(f"/proc/{pid}/status").read_text()
-    except OSError:
-        return False
+def processes_of(folder):
+    """Returns the processes whose arguments or environment name a job's folder."""
+    found = set()
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError):
+            if any(bytes(folder) in Path("/proc", pid, part).read_bytes() for part in ("cmdline", "environ")):
+                found.add(pid)
+    return found
 
 
 @pytest.mark.parametrize("how, on_cluster", [("SIGINT", False), ("SIGKILL", False), ("SIGKILL", True)])
@@ -62,23 +66,22 @@ def test_nothing_outlives_the_caller_even_if_its_fork_does(how, on_cluster, clus
     with subprocess.Popen(command, text=True, **pipes) as caller:
         try:
             folder = Path(caller.stdout.readline().strip())
-            function, engine = next(line.split() for line in caller.stderr if re.match(r"\d+ \d+$", line))
-            assert is_running(function) and folder.exists()
+            assert "called\n" in caller.stderr
+            assert len(processes_of(folder)) >= 3  # the guard, the program and the function
         finally:
             caller.send_signal(signal.Signals[how])
-        until(lambda: not is_running(function) and not folder.exists())
+        until(lambda: not processes_of(folder) and not folder.exists())
         if on_cluster:
             jobs = cluster.ask("list")["jobs"]
             assert [job["state"] for job in jobs if job["name"] == "orphan"] == ["JOB_STATE_CANCELLED"]
-        else:
-            until(lambda: not is_running(engine))
 
 
 def test_a_dropped_job_stops():
     job = started("import signal; signal.pause()")
-    folder, engine = job.folder, job._process._child.pid
+    folder = job.folder
+    until(lambda: len(processes_of(folder)) >= 2)
     del job
-    assert not folder.exists() and not is_running(engine)
+    assert not folder.exists() and not processes_of(folder)
 
 
 def test_an_error_has_the_trace_the_input_and_advice():

@@ -29,7 +29,7 @@ module = 'import signal\\ndef f(x): print("called", flush=True); signal.pause()'
 job = Job(Target('cluster', {'server': sys.argv[1]}) if sys.argv[1:] else Target())
 (items := job.folder / 'items.txt').write_text('1')
 stage = {'python': 'f.py:f', 'python_options': {'module': module}}
-job.start({'source': {'files': [str(items)]}, 'stages': [stage]}, name='orphan', env={'F': job.folder})
+job.start({'source': {'files': [str(items)]}, 'stages': [stage]}, name='orphan', env={'MARK': job.folder})
 if not os.fork():
     os.closerange(1, 3)
     os.read(0, 1)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 if TYPE_CHECKING:
     from datetime import timedelta
 
+_COMMA_LISTS = ("partition_by", "gpu_devices")
 _TIMES = ("timeout", "deadline", "delay", "keep", "finish_by")
 
 
@@ -105,6 +106,8 @@ def to_flags(options: Mapping[str, Any]) -> list[str]:
 
     >>> to_flags({"max_bad": "1%", "csv_header": False, "timeout": 1.5, "label": {"a": "b"}, "key": None})
     ['--max-bad=1%', '--csv-header=false', '--timeout=1.500000s', '--label=a=b']
+    >>> to_flags({"partition_by": ["a", "b"], "csv_null": ["NA", "-"]})
+    ['--partition-by=a,b', '--csv-null=NA', '--csv-null=-']
     """
     return [f"--{name.replace('_', '-')}={text}" for name in options for text in _texts(name, options[name])]
 
@@ -114,6 +117,8 @@ def _texts(name: str, value: Any) -> Iterator[str]:
         yield str(value).lower()
     elif isinstance(value, Mapping):
         yield from (f"{key}={item}" for key, item in value.items())
+    elif name in _COMMA_LISTS and isinstance(value, (list, tuple)):
+        yield ",".join(map(str, value))
     elif isinstance(value, (list, tuple)):
         for item in value:
             yield from _texts(name, item)

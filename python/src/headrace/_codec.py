@@ -9,14 +9,14 @@ The text of this module goes to the workers, so it imports nothing of the packag
 
 from __future__ import annotations
 
+import _pickle as pickle  # the modules pickle and typing would delay the start of each process
 import binascii
 import io
-import pickle
-from collections.abc import Callable, Sequence
 from types import GeneratorType
 
-TYPE_CHECKING = False  # importing typing would delay the start of each process
+TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
     from typing import Any
 
 PROTOCOL = 5

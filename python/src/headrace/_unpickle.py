@@ -36,6 +36,8 @@ def loads(data: bytes, trusted: bool, shared: Sequence[object] = ()) -> Any:
     Raises:
         pickle.UnpicklingError: The pickle isn't trusted, and has a value outside the allow-list.
     """
+    if trusted and not shared:  # making an Unpickler costs more than reading a small value
+        return pickle.loads(data)
     if trusted:
         unpickler = _Trusting(io.BytesIO(data))
         unpickler.shared = shared

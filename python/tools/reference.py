@@ -45,6 +45,8 @@ def markdown(docstring):
 
 def signature(node):
     """Returns a function's parameters with their defaults, and the type of its result."""
+    if node.args.vararg and node.args.vararg.arg == "_":  # it exists only to be refused
+        node.args.vararg = None
     for parameter in ast.walk(node.args):
         if isinstance(parameter, ast.arg):
             parameter.annotation = None

@@ -79,7 +79,7 @@ class Client:
         self,
         function: Callable[..., Any],
         items: Iterable[Any],
-        *,
+        *_: object,
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
         threads: bool = False,
@@ -106,6 +106,8 @@ class Client:
         """
         from . import _map
 
+        if _:
+            raise TypeError("map takes one iterable: use map(lambda pair: function(*pair), zip(a, b))")
         return _map.start(
             self._target,
             function,

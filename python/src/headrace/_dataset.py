@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
 from typing import IO, TYPE_CHECKING, Any, Literal
 
-from . import _results
+from . import _advice, _results
 from ._frames import need, source_of, sources_of
 from ._function import Function
 from ._pipeline import Call, Pipeline
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ._job import Options, Run, Target
 
 _SHOWN_SOURCES = 3
-# head() ignores these, so that it can't replace a saved job or mark files as read.
+# head() and count() ignore these, so that they can't replace a saved job or mark files as read.
 _STORE_OPTIONS = ("store", "key", "if_changed", "incremental", "retry_bad")
 
 
@@ -63,6 +63,11 @@ class Dataset:
             more = ", …" if len(sources) > _SHOWN_SOURCES else ""
             steps.insert(0, f"read({', '.join(map(repr, sources[:_SHOWN_SOURCES]))}{more})")
         return f"<Dataset {'.'.join(steps)}; head(), to_pandas() or write() runs it>"
+
+    if not TYPE_CHECKING:  # a type checker would accept every name
+
+        def __getattr__(self, name: str) -> object:
+            raise _advice.no_attribute("'Dataset' object", name, _advice.DATASET)
 
     @property
     def bad(self) -> Sequence[BadInput]:
@@ -195,17 +200,25 @@ class Dataset:
         """
         if (enough := operator.index(n)) < 0:
             raise ValueError(f"n can't be negative: {n}")
-        options = {
-            name: value for name, value in self._pipeline.options.items() if name not in _STORE_OPTIONS
-        }
         while True:
-            pipeline, parts = replace(self._pipeline, options=options).limited(enough)
+            pipeline, parts = self._without_store().limited(enough)
             first = Dataset(pipeline.then(f"FROM input LIMIT {n}"))
             records = list(first)
             if len(records) == n or all(sum(1 for _ in Dataset(part)) < enough for part in parts):
                 self.run = first.run
                 return records
             enough *= 8  # a later function has dropped records
+
+    def count(self) -> int:
+        """Runs the job, and returns the number of records."""
+        counted = Dataset(self._without_store().then("SELECT count(*) AS n FROM input"))
+        [record] = counted
+        self.run = counted.run
+        return int(record["n"])
+
+    def _without_store(self) -> Pipeline:
+        given = self._pipeline.options
+        return replace(self._pipeline, options={k: given[k] for k in given if k not in _STORE_OPTIONS})
 
     def __iter__(self) -> Generator[dict[str, Any], None, None]:
         """Yields each record as a `dict`. Leaving the loop stops the job."""

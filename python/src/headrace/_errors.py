@@ -7,6 +7,8 @@ import reprlib
 from collections.abc import Callable
 from typing import Any
 
+from ._advice import for_unknown_flag
+
 # A Restore gets a DeadLetter as JSON; a job's failure is put into the same form. It returns the input, and
 # a function without arguments that repeats the call. It returns None if no Python call has failed.
 Restore = Callable[[dict[str, Any]], tuple[Any, Callable[[], Any] | None] | None]
@@ -137,7 +139,7 @@ def _failure(run: Run) -> dict[str, Any]:
 def error_of(run: Run, message: str, hints: list[str], restore: Restore | None) -> JobError:
     """Builds the error of a failed run."""
     failure, culprit = _failure(run), None
-    parts = [message, failure.get("detail", "").rstrip()]
+    parts = [for_unknown_flag(message), failure.get("detail", "").rstrip()]
     if failure.get("bad_records") or failure.get("call"):
         record = (failure["bad_records"] or [{}])[0]
         culprit = BadInput({**record, "failure": failure}, restore)

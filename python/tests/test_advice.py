@@ -1,0 +1,28 @@
+"""Habits from other packages work, or their errors show the way."""
+
+import pytest
+
+import headrace as mill
+
+
+@pytest.mark.parametrize(
+    ("habit", "error", "advice"),
+    [
+        (lambda: mill.read_csv, AttributeError, r"read\("),
+        (lambda: mill.sql("SELECT 1").groupby, AttributeError, "GROUP BY"),
+        (lambda: mill.sql("SELECT 1").other, AttributeError, "'other'$"),
+        (lambda: mill.map(max, [1], [2]), TypeError, "zip"),
+        (lambda: list(mill.map(abs, [1], max_workers=2)), mill.JobError, "max_workers: concurrency=N"),
+        (lambda: list(mill.map(abs, [1], max_retries=2)), mill.JobError, "did you mean retries"),
+        (lambda: list(mill.map(round, [1], ndigits=2)), mill.JobError, "kwargs={'ndigits'"),
+    ],
+)
+def test_the_error_shows_the_way(habit, error, advice):
+    with pytest.raises(error, match=advice):
+        habit()
+
+
+def test_count_leaves_the_store_alone(tmp_path):
+    numbers = mill.sql("FROM range(5)", store=tmp_path / "store")
+    assert numbers.map(lambda record: record if record["range"] % 2 else None).count() == 2
+    assert not (tmp_path / "store").exists()

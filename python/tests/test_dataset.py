@@ -205,3 +205,28 @@ def test_same_lines_on_a_cluster(cluster):
     assert data.bad[0].input == {"n": 0, "day": DAY}
     data.write(cluster.root / "quotients")
     assert pq.read_table(cluster.root / "quotients")["x"].to_pylist() == [2, 1]
+
+
+def test_null_rounds_no_integer():
+    large = 2**53 + 1
+    data = mill.sql(f"SELECT id, id::HUGEINT AS wide FROM (VALUES ({large}), (NULL)) AS t(id)")
+    for result in (data.to_pandas(), next(data.batches(2))):
+        assert int(result["id"][0]) == int(result["wide"][0]) == large
+        assert pd.isna(result["id"][1])
+
+
+def test_repeated_name_hides_no_column():
+    with pytest.raises(ValueError, match="named 'a'"):
+        list(mill.sql("SELECT 1 AS a, 2 AS a"))
+
+
+def test_index_with_data_is_kept():
+    days = pd.DataFrame({"v": [1]}, index=pd.to_datetime([DAY]))
+    users = pd.DataFrame({"id": [7]}).set_index("id", drop=False)
+    data = mill.sql("FROM days, users", tables={"days": days, "users": users})
+    assert list(data) == [{"index": dt.datetime(2026, 1, 31), "v": 1, "id": 7}]
+
+
+def test_infinite_times():
+    data = mill.sql("SELECT 'infinity'::DATE AS a, '-infinity'::TIMESTAMP AS b")
+    assert list(data) == [{"a": dt.date.max, "b": dt.datetime.min}]

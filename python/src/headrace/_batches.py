@@ -25,7 +25,7 @@ def cut(chunks: Iterable[Any], size: int, drop_last: bool) -> Generator[dict[str
     parts: list[dict[str, Any]] = []
     missing = size
     for chunk in filter(len, chunks):
-        columns = {column.schema.name: _array(column) for column in chunk.children}
+        columns = dict(zip(_results.names_of(chunk), map(_array, chunk.children), strict=True))
         start = 0
         while count := min(missing, len(chunk) - start):
             parts.append({name: column[start : start + count] for name, column in columns.items()})
@@ -44,7 +44,18 @@ def _joined(parts: list[dict[str, Any]]) -> dict[str, Any]:
 def _concatenated(arrays: list[Any]) -> Any:
     if len({array.shape[1:] for array in arrays}) > 1:  # some have a NULL in place of an array
         return _stacked(_objects([row for array in arrays for row in array]))
-    return _stacked(np.concatenate(arrays))
+    return _stacked(np.concatenate(_unrounded(arrays)))
+
+
+def _exceeds_floats(array: Any) -> bool:
+    return array.dtype.kind in "iu" and bool((abs(array.astype(float)) >= _results.MAX_EXACT).any())
+
+
+def _unrounded(arrays: Any) -> Any:
+    """Turns arrays into objects if joining them would round an integer."""
+    if len({array.dtype for array in arrays}) > 1 and any(map(_exceeds_floats, arrays)):
+        return [array.astype(object) for array in arrays]
+    return arrays
 
 
 def _stacked(rows: Any) -> Any:
@@ -68,9 +79,11 @@ def _array(column: Any) -> Any:
     items = _results.values(column)
     if kind == "b" and not column.null_count:
         return np.array(items, bool)
-    if _results.is_wide_integer(column.schema.format) and not column.null_count:
-        with contextlib.suppress(OverflowError):
+    if _results.is_wide_integer(column.schema.format):
+        with contextlib.suppress(OverflowError, TypeError):  # too large, or NULL
             return np.array(items, np.int64)
+        if any(item and abs(item) >= _results.MAX_EXACT for item in items):
+            return _objects([np.nan if item is None else item for item in items])
     return np.array(items, float) if kind == "d" else _objects(items)
 
 
@@ -82,6 +95,8 @@ def _numbers(column: Any, dtype: Any) -> Any:
     if not column.null_count:
         return numbers
     valid = np.unpackbits(np.frombuffer(view.buffer(0), "u1"), count=len(column), bitorder="little")
+    if _exceeds_floats(numbers[valid == 1]):
+        numbers = numbers.astype(object)
     return np.where(valid, numbers, np.array("NaT", dtype) if dtype.kind in "Mm" else np.nan)
 
 

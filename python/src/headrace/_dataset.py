@@ -116,8 +116,8 @@ class Dataset:
             kwargs: The same by name.
             tables: Paths or DataFrames by name, which the function gets from `mill.table(name)`.
             columns: The columns of the results, such as `"id BIGINT, name VARCHAR"`. By default they
-                come from a return annotation that is a dataclass, a TypedDict or a NamedTuple. Without
-                either, the results wait until all calls have ended.
+                come from a return annotation that is a dataclass, a TypedDict or a NamedTuple. Other keys
+                are dropped. Without either, the results wait until all calls have ended.
             threads: Runs the calls in threads of one process, for a function that mostly waits.
             cpus: The cores of each process.
             gpus: The GPUs of each process, or a share of one such as 0.5.
@@ -195,8 +195,9 @@ class Dataset:
     def head(self, n: int = 5) -> list[dict[str, Any]]:
         """Returns the first `n` records. Functions stop soon after there are enough.
 
-        A function still gets all records if a later query sorts or aggregates its results, or filters
-        results whose `columns` are unknown.
+        A function still gets all records if a later query sorts or aggregates its results. Declare the
+        `columns` of an expensive function. Otherwise it also gets all records if a query filters or
+        computes with its results, and its first calls are repeated if later functions give too few records.
         """
         if (enough := operator.index(n)) < 0:
             raise ValueError(f"n can't be negative: {n}")
@@ -231,7 +232,7 @@ class Dataset:
         """Yields a `dict` of numpy arrays for each `size` records, for a training loop.
 
         Vectors of one length have the shape (size, length). Decimals become floats, and NULL among
-        numbers becomes NaN.
+        numbers becomes NaN. Integers that a float would round then become objects.
 
         Args:
             size: The records in each batch but the last.
@@ -267,7 +268,7 @@ class Dataset:
         need("pandas", "to_pandas()")
         pa = need("pyarrow", "to_pandas()")
         with self._result() as file:
-            return pa.table(_results.for_frames(file)).to_pandas()
+            return _results.to_pandas(pa.table(_results.for_frames(file)))
 
     def to_polars(self) -> Any:
         """Returns the records as a Polars DataFrame."""
@@ -279,6 +280,7 @@ class Dataset:
         """Gives the records to any library that reads Arrow.
 
         The result waits in a temporary file until the job has succeeded, so no reader gets only a part.
+        Each call runs the job, so give `to_arrow()` to a library that reads its input several times.
         """
         import nanoarrow as na
 

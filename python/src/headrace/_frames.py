@@ -43,8 +43,7 @@ def source_of(data: Any) -> str | Frame:
         raise TypeError(f"can't read a value of type {name}: pass a path, a DataFrame or an Arrow table")
     pa = need("pyarrow", f"reading a {name}")
     if is_pandas:
-        named_index = any(level is not None for level in data.index.names)
-        table = pa.Table.from_pandas(data.reset_index() if named_index else data, preserve_index=False)
+        table = pa.Table.from_pandas(_with_index(data), preserve_index=False)
     elif isinstance(data, list):
         if not all(isinstance(record, dict) for record in data):
             raise TypeError("a list must hold only paths or only dicts: for other items, use mill.map")
@@ -58,6 +57,14 @@ def source_of(data: Any) -> str | Frame:
             writer.write_table(table, _CHUNK_RECORDS)
 
     return Frame(name, write)
+
+
+def _with_index(frame: Any) -> Any:
+    """Turns a pandas index into columns, unless it only numbers the rows or a column has its name."""
+    if frame.index.names == [None] and frame.index.dtype.kind == "i":
+        return frame
+    levels = [i for i, name in enumerate(frame.index.names) if name not in frame.columns]
+    return frame.reset_index(levels) if levels else frame
 
 
 def sources_of(data: Any) -> tuple[str | Frame, ...]:

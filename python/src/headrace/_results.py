@@ -14,6 +14,7 @@ from itertools import pairwise
 from typing import IO, Any
 
 _RECORD_BATCH = 3  # the type of an IPC message
+MAX_EXACT = 2**53  # floats round larger integers
 
 
 def chunks(output: IO[bytes]) -> Iterator[Any]:
@@ -76,6 +77,14 @@ def list_bounds(column: Any) -> list[tuple[int, int]]:
     return list(pairwise(memoryview(column.view().buffer(1))[: len(column) + 1]))
 
 
+def names_of(chunk: Any) -> list[str]:
+    """Returns the names of the columns, as keys of a `dict`."""
+    names = [child.name for child in chunk.schema.children]
+    if len(set(names)) < len(names):
+        raise ValueError(f"several columns are named {max(names, key=names.count)!r}: rename them with AS")
+    return names
+
+
 def values(column: Any) -> list[Any]:
     """Returns the Python values of a column. Those of a chunk are its records."""
     import nanoarrow as na
@@ -84,7 +93,7 @@ def values(column: Any) -> list[Any]:
     if not len(column):
         return []
     if kind == "+s":
-        names = [child.name for child in column.schema.children]
+        names = names_of(column)
         rows = zip(*map(values, column.children), strict=True)
         return with_nulls(column, [dict(zip(names, row, strict=True)) for row in rows])
     if kind == "+m":
@@ -99,8 +108,30 @@ def values(column: Any) -> list[Any]:
         return with_nulls(column, _decimals(column))
     if extension := metadata(column, b"ARROW:extension:name"):
         return _extension_values(column, extension)
+    if kind.startswith(("tdD", "ts")):
+        return _times(column)
     plain = list(na.Array(column).iter_py())
     return [value and _interval(*value) for value in plain] if kind == "tin" else plain
+
+
+def _times(column: Any) -> list[Any]:
+    """Converts dates or timestamps. Infinite ones become Python's `min` and `max`."""
+    from array import array
+    from datetime import date, datetime, timezone
+
+    import nanoarrow as na
+
+    kind = column.schema.format
+    if kind == "tdD":
+        code, ends = "i", {2**31 - 1: date.max, 1 - 2**31: date.min}
+    else:
+        zone = None if kind.endswith(":") else timezone.utc
+        last, first = datetime.max.replace(tzinfo=zone), datetime.min.replace(tzinfo=zone)
+        code, ends = "q", {2**63 - 1: last, 1 - 2**63: first}
+    stored = with_nulls(column, memoryview(column.view().buffer(1))[: len(column)].tolist())
+    numbers = array(code, [0 if number is None or number in ends else number for number in stored])
+    finite = na.Array(na.c_array_from_buffers(column.schema, len(column), [None, numbers])).iter_py()
+    return with_nulls(column, list(map(ends.get, stored, finite)))
 
 
 def _decimals(column: Any) -> list[Any]:
@@ -139,6 +170,16 @@ def _extension_values(column: Any, extension: bytes) -> list[Any]:
 def is_wide_integer(kind: str) -> bool:
     """Reports whether an Arrow format is that of HUGEINT, which every sum of integers has."""
     return kind in ("d:38,0", "d:38,0,128")
+
+
+def to_pandas(table: Any) -> Any:
+    """Converts a pyarrow table. Integers with NULLs become floats only if no digit is lost."""
+    frame = table.to_pandas()
+    for i, column in enumerate(table.columns):
+        nullable = {"int64": "Int64", "uint64": "UInt64"}.get(str(column.type))
+        if nullable and column.null_count and frame.iloc[:, i].abs().max() >= MAX_EXACT:
+            frame.isetitem(i, column.to_pandas(integer_object_nulls=True).astype(nullable))
+    return frame
 
 
 def for_frames(result: IO[bytes]) -> Any:

@@ -246,6 +246,9 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 			if !s.c.config.Access.allows(ctx, ownershipOf(v.Settings), toRead) {
 				view = publicView(view)
 			}
+			if view.Failure != nil {
+				view.Failure.Call = nil // the arguments of maxListed jobs could exceed api.MaxMessageBytes
+			}
 			list.Jobs = append(list.Jobs, view)
 		}
 		return list, nil

@@ -11,6 +11,7 @@ import sys
 import pytest
 from conftest import until
 
+from headrace._function import Function
 from headrace._identity import digest
 
 CELL = """
@@ -116,3 +117,13 @@ def test_the_same_line_finishes_after_kill_9(tmp_path, monkeypatch):
     lines = [line for file in tmp_path.glob("out/part*") for line in file.read_text().splitlines()]
     assert sorted(json.loads(line)["n"] for line in lines) == [2 * n + 3 for n in range(200)]
     assert 50 <= len(calls.read_text().split()) < 200
+
+
+def test_an_own_package_with_compiled_code_is_part_of_the_identity(tmp_path, monkeypatch):
+    (tmp_path / "mixed").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    versions = set()
+    for name, text in [("fast.so", "1"), ("fast.so", "2"), ("__init__.py", "3")]:
+        (tmp_path / "mixed" / name).write_text(text)
+        versions.add(Function(len)._version({"mixed"}))
+    assert len(versions) == 3

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import time
+import types
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -212,3 +213,28 @@ print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)
     caller, engine = (int(kb) >> 10 for kb in subprocess.check_output([sys.executable, "-c", script]).split())
     assert caller < 60
     assert engine < 400  # the encoded results alone take 400 MB
+
+
+def test_pairs_skip_the_bad_items() -> None:
+    results = mill.map(int, iter(["é", "1", None, 2.5, "é"]), max_bad=3, retries=0)
+    assert list(results.pairs()) == [("1", 1), (2.5, 2)]
+    assert len(results.bad) == 3
+    with pytest.raises(RuntimeError, match="already"):
+        results.pairs()
+
+
+def test_endless_items_leave_room_on_the_disk(monkeypatch: Any, capsys: Any) -> None:
+    monkeypatch.setattr("headrace._map._CHECK_CHARACTERS", 100)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: types.SimpleNamespace(free=1000))
+    with pytest.raises(OSError, match="islice"):
+        mill.map(repr, itertools.repeat(1))
+    assert capsys.readouterr().err.count("reads all items") == 1
+
+
+def test_stored_results_keep_their_class_after_a_change(tmp_path: Path) -> None:
+    Area, Box = collections.namedtuple("Area", "n"), collections.namedtuple("Box", "n")
+    options: Any = {"store": tmp_path, "retries": 0, "slots": 1, "batch_records": 1}
+    with pytest.raises(mill.JobError):
+        list(mill.map(lambda n: Box(1 // n), [1, 0], **options))
+    results = mill.map(lambda n: Box(1 // n) if n else Area(0), [1, 0], if_changed="keep", **options)
+    assert list(map(type, results)) == [Box, Area]

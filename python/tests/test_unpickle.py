@@ -72,7 +72,7 @@ EMPTY_ARRAY = np.empty(0).__reduce__()[:2]
         Forged(*EMPTY_ARRAY, (1, (1000,), np.dtype("O"), False, [])),
         b"\x80\x04cuuid\nos.system\n.",
         b"ccollections\nCounter\n(N}Vupdate\nNstb.",  # Counter.update = None
-        b"K\x00Q)R.",  # shared[0]()
+        b"Vgetpid\nK\x00\x86Q)R.",  # shared[0]()
     ],
 )
 def test_code_is_refused(forged):
@@ -92,3 +92,23 @@ def test_bytes_never_become_pointers():
 
 def test_trust_allows_everything():
     assert loads(pickle.dumps(Forged(os.getpid, ())), trusted=True) == os.getpid()
+
+
+@dataclasses.dataclass
+class Workspace:
+    path: str
+
+    def __post_init__(self):
+        os.mkdir(self.path)
+
+
+@dataclasses.dataclass
+class Folder:
+    def __init__(self, path):
+        os.mkdir(path)
+
+
+@pytest.mark.parametrize("cls", [Workspace, Folder])
+def test_a_worker_cannot_run_the_callers_constructors(cls, tmp_path):
+    with pytest.raises(pickle.UnpicklingError, match="trust=True"):
+        loads(pickle.dumps(Forged(cls, (str(tmp_path / "made"),))), trusted=False)

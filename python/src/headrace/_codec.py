@@ -38,23 +38,40 @@ def to_line(data: bytes) -> str:
     return binascii.b2a_base64(data, newline=False).decode()
 
 
+def find(shared: Sequence[Any], label: tuple[str, int]) -> object:
+    """Returns a shared value, given its name and its position among those of that name."""
+    name, position = label
+    named = [value for value in shared if value.__name__ == name]
+    if position >= len(named):
+        raise pickle.UnpicklingError(f"a result needs {name!r}, which the function no longer uses")
+    return named[position]
+
+
 class Codec:
     """Converts items and results. The engine calls `bind`, `encode` and `join`.
 
     Attributes:
         shared: The classes and functions that both sides have, although they can't be imported.
-            Pickles name them by their index. A copy in each pickle would be slow, and would replace
+            Pickles have only their labels. A copy in each pickle would be slow, and would replace
             the methods of the caller's class on its way back.
     """
 
     def __init__(self, shared: Sequence[object] = ()) -> None:
-        self.shared = list(shared)
-        self.indexes = {id(value): index for index, value in enumerate(shared)}
+        self.shared: list[Any] = []
+        self.labels: dict[int, tuple[str, int]] = {}
         self.pickler: Any = None
+        for value in shared:
+            self.share(value)
+
+    def share(self, value: Any) -> None:
+        """Adds a value. Its label isn't an index, because stored results can outlive a change of the code."""
+        name = value.__name__
+        self.labels[id(value)] = name, sum(other.__name__ == name for other in self.shared)
+        self.shared.append(value)
 
     def persistent_id(self, value: Any) -> object:
-        """Returns the index of a value in `shared`, or None."""
-        return self.indexes.get(id(value))
+        """Returns the label of a value in `shared`, or None."""
+        return self.labels.get(id(value))
 
     def dumps(self, value: object) -> bytes:
         """Pickles an item or a result."""
@@ -118,9 +135,9 @@ class Codec:
 
 
 class Unpickler(pickle.Unpickler):
-    """Unpickles an item. A persistent ID is an index in `shared`, or a set's type and sorted values."""
+    """Unpickles an item. A persistent ID is a label in `shared`, or a set's type and sorted values."""
 
     shared: Sequence[object]
 
     def persistent_load(self, pid: Any) -> object:
-        return self.shared[pid] if type(pid) is int else pid[0](pid[1])
+        return find(self.shared, pid) if type(pid[0]) is str else pid[0](pid[1])

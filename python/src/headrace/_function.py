@@ -107,7 +107,8 @@ class Function:
         from ._identity import digest
         from ._modules import travelling
 
-        sources = sorted((name, source) for name, (_, source) in travelling(imports, tools=()).items())
+        modules = travelling(imports, tools=(), compiled=True)
+        sources = [(name, source) for name, (_, source) in modules.items()]
         return digest((self._call, self._given, sources)).hex()
 
     def local(self) -> Callable[[Any], Any]:

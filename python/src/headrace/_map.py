@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import binascii
+import inspect
 import itertools
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+import shutil
+import sys
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Sized
 from functools import lru_cache, partial
 from pathlib import Path
 from types import FunctionType
@@ -20,6 +23,8 @@ if TYPE_CHECKING:
 T = TypeVar("T", covariant=True)
 
 _RANGE_CHUNK = 4096  # numbers that are formatted at once
+_CHECK_CHARACTERS = 64 << 20  # of items, between two looks at the free space
+_READS_ALL = "map reads all items before it starts: limit endless ones with itertools.islice"
 _LONG_LINE = 1 << 20  # characters from which the job sets its own limit on records
 
 
@@ -39,17 +44,30 @@ class Results(Iterator[T]):
     """
 
     def __init__(self, job: Job, shared: Sequence[object]) -> None:
-        self._job = job
+        self._job, self._shared = job, shared
         self._outcome: list[list[BadInput]] = []
         # The generator must not refer to self, or a dropped iterator would wait for the garbage collector.
         self._values: Generator[T, None, None] = _read(job, shared, self._outcome.append)
 
     @property
     def bad(self) -> list[BadInput]:
-        """The items that `max_bad=` has set aside. They have no result, so `zip(items, results)` is wrong."""
+        """The items that `max_bad=` has set aside. They have no result, so use `pairs`, not `zip`."""
         if not self._outcome:
             raise RuntimeError("the bad items are known when the job is done: read all results first")
         return self._outcome[0]
+
+    def pairs(self) -> Iterator[tuple[Any, T]]:
+        """Yields each item with its result, and skips the bad items. The first pair comes when the job ends.
+
+        Examples:
+            >>> import headrace as mill
+            >>> dict(mill.map(int, ["1", "two", "3"], max_bad=1, retries=0).pairs())
+            {'1': 1, '3': 3}
+        """
+        if inspect.getgeneratorstate(self._values) != inspect.GEN_CREATED:
+            raise RuntimeError("some results were already read: call pairs() first")
+        self._values.close()
+        return _read_pairs(self._job, self._shared, self._outcome.append)
 
     def close(self) -> None:
         """Stops the job."""
@@ -75,16 +93,32 @@ class Results(Iterator[T]):
 def _read(
     job: Job, shared: Sequence[object], done: Callable[[list[BadInput]], None]
 ) -> Generator[Any, None, None]:
+    with job:
+        yield from _decode(job.output, job.target.trusted, shared)
+        done(sorted(job.wait().bad, key=lambda bad: bad.offset))
+
+
+def _read_pairs(
+    job: Job, shared: Sequence[object], done: Callable[[list[BadInput]], None]
+) -> Iterator[tuple[Any, Any]]:
+    """Keeps the results in a file until the bad items are known."""
+    with job, open(job.folder / "results", "w+b") as results, open(job.folder / "items", "rb") as lines:
+        shutil.copyfileobj(job.output, results)
+        results.seek(0)
+        done(failed := sorted(job.wait().bad, key=lambda bad: bad.offset))
+        skipped, codec = {bad.offset for bad in failed}, _codec.Codec(shared)
+        items = (codec.item(line[:-1].decode()) for line in lines if lines.tell() - len(line) not in skipped)
+        yield from zip(items, _decode(results, job.target.trusted, shared), strict=True)
+
+
+def _decode(lines: Iterable[bytes], trusted: bool, shared: Sequence[object]) -> Iterator[Any]:
     from ._unpickle import loads
 
-    trusted = job.target.trusted
-    with job:
-        for line in job.output:
-            if not line.endswith(b"\n"):  # the program has died, which `wait` reports
-                break
-            for value in loads(binascii.a2b_base64(line), trusted):
-                yield loads(value, trusted, shared) if type(value) is bytes else value
-        done(sorted(job.wait().bad, key=lambda bad: bad.offset))
+    for line in lines:
+        if not line.endswith(b"\n"):  # the program has died, which `wait` reports
+            break
+        for value in loads(binascii.a2b_base64(line), trusted):
+            yield loads(value, trusted, shared) if type(value) is bytes else value
 
 
 class _ItemWriter(_codec.Codec):
@@ -99,16 +133,15 @@ class _ItemWriter(_codec.Codec):
 
     def persistent_id(self, value: Any) -> object:
         if isinstance(value, (type, FunctionType)):
-            if id(value) not in self.indexes and _is_own(value):
-                self.indexes[id(value)] = len(self.shared)
-                self.shared.append(value)
+            if id(value) not in self.labels and _is_own(value):
+                self.share(value)
         elif self.stable and type(value) in (set, frozenset) and set(map(type, value)) == {str}:
             return type(value), sorted(value)
         return super().persistent_id(value)
 
-    def write(self, items: Iterable[object], path: Path) -> int:
+    def write(self, items: Iterable[object], path: Path, quiet: bool) -> int:
         """Writes a line for each item, and returns the length of the longest; 0 for a range."""
-        longest = 0
+        longest = unchecked = 0
         with open(path, "w", encoding="utf-8") as file:
             if isinstance(items, range):
                 for first in range(0, len(items), _RANGE_CHUNK):
@@ -120,7 +153,13 @@ class _ItemWriter(_codec.Codec):
                     line = self.line(item)
                 except Exception as error:
                     raise TypeError(f"the item at index {index} can't be pickled: {error}") from error
-                file.write(line + "\n")
+                unchecked += file.write(line + "\n")
+                if unchecked > _CHECK_CHARACTERS and not isinstance(items, Sized):
+                    if file.tell() > shutil.disk_usage(path).free:
+                        raise OSError(f"{index:,} items took half the free space in TMPDIR; {_READS_ALL}")
+                    if not quiet:
+                        print(f"millrace: {index:,} items so far; {_READS_ALL}", file=sys.stderr)
+                    unchecked, quiet = 0, True
                 if len(line) > longest:
                     longest = len(line)
         return longest
@@ -174,14 +213,14 @@ def start(
     if not callable(call):
         raise TypeError(f"map takes a function and then the items, but got a {type(call).__name__} first")
     if isinstance(items, (itertools.count, itertools.cycle)):
-        raise ValueError("map reads all items before it starts: limit them with itertools.islice")
+        raise ValueError(_READS_ALL)
     job = Job(target)
     try:
         path = job.folder / "items"
         given = {**target.options, **options}
         writer = _ItemWriter(stable=bool(given.get("store") or given.get("key")))
         source: dict[str, Any] = {"files": [str(path)], "format": "lines"}
-        if (longest := writer.write(items, path)) > _LONG_LINE:
+        if (longest := writer.write(items, path, bool(given.get("quiet")))) > _LONG_LINE:
             source["max_record_bytes"] = min(4 * longest, 1 << 30)  # a character has up to 4 bytes
         function = Function(call, args, kwargs, shared=writer.shared)
         spec = {"source": source, "stages": [_stage(function, job, threads)]}

@@ -13,10 +13,13 @@ from pathlib import Path
 _TOOLS = ("cloudpickle", "headrace")
 
 
-def travelling(imports: Iterable[str], tools: Collection[str] = _TOOLS) -> dict[str, tuple[str, bytes]]:
+def travelling(
+    imports: Iterable[str], tools: Collection[str] = _TOOLS, compiled: bool = False
+) -> dict[str, tuple[str, bytes]]:
     """Returns the path and the source of each own module that some imports need, also indirectly.
 
-    The packages in `tools` are included although they are installed.
+    The packages in `tools` are included although they are installed. Those with compiled code must be
+    installed on the workers, and are left out unless `compiled` is set.
     """
     from ._pack import imported
 
@@ -28,9 +31,9 @@ def travelling(imports: Iterable[str], tools: Collection[str] = _TOOLS) -> dict[
             continue
         seen.add(name)
         if name in tools:
-            modules |= _read(name)
+            modules |= _read(name, compiled)
         elif is_own(name):
-            modules |= (package := _read(name))
+            modules |= (package := _read(name, compiled))
             for path, source in package.values():
                 with contextlib.suppress(SyntaxError, ValueError):  # the file may never be imported
                     waiting += imported(compile(source, path, "exec", dont_inherit=True))
@@ -56,14 +59,14 @@ def _spec(name: str) -> ModuleSpec | None:
     return importlib.util.find_spec(name) if name else None
 
 
-def _read(name: str) -> dict[str, tuple[str, bytes]]:
-    """Reads a module or a whole package. One with compiled code must be installed on the workers."""
+def _read(name: str, compiled: bool) -> dict[str, tuple[str, bytes]]:
+    """Reads a module or a whole package."""
     spec = _spec(name)
     assert spec
     folders = spec.submodule_search_locations or []
     files = [file for folder in folders for file in _files(name, Path(folder))]
     files = files or [(name, Path(str(spec.origin)))]
-    if any(path.suffix != ".py" for _, path in files):
+    if not compiled and any(path.suffix != ".py" for _, path in files):
         return {}
     return {module: (str(path), path.read_bytes() if path.exists() else b"") for module, path in files}
 

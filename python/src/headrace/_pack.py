@@ -88,7 +88,7 @@ def pack(
     except Exception as error:
         culprit = _blame(roots, lambda size: size is None) or name
         raise TypeError(f"{culprit} can't be sent to the workers: {error}. {_ADVICE}") from None
-    # Stored results name a class by its index, so the order must not depend on that of a set.
+    # Stored results tell classes of one name apart by their order, which must not be that of a set.
     classes = sorted(pickler.classes, key=lambda cls: (cls.__module__, cls.__qualname__))
     shared = [*given, *(cls for cls in classes if cls not in given)]
     pickler.dump(shared)

@@ -15,6 +15,9 @@ import sys
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
+from ._codec import find
+
+_HOOKS = {"__new__", "__init__", "__post_init__", "__setstate__", "__setattr__", "__del__"}
 _PATHS = {"Path", "PosixPath", "PurePosixPath", "PureWindowsPath"}
 _ALLOWED = {
     "builtins": {"bytearray", "complex", "dict", "float", "frozenset", "int", "list", "range", "set"},
@@ -31,7 +34,7 @@ _ALLOWED = {
 
 
 def loads(data: bytes, trusted: bool, shared: Sequence[object] = ()) -> Any:
-    """Returns the value of a pickle, whose persistent IDs are indexes of `shared`.
+    """Returns the value of a pickle, whose persistent IDs are labels in `shared`.
 
     Raises:
         pickle.UnpicklingError: The pickle isn't trusted, and has a value outside the allow-list.
@@ -59,8 +62,8 @@ def _refuse(what: str) -> NoReturn:
 class _Trusting(pickle.Unpickler):
     shared: Sequence[object]
 
-    def persistent_load(self, index: int) -> object:
-        return self.shared[index]
+    def persistent_load(self, label: Any) -> object:
+        return find(self.shared, label)
 
 
 class _NotPlain(Exception):
@@ -73,7 +76,7 @@ class _Plain(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> NoReturn:
         raise _NotPlain
 
-    def persistent_load(self, index: int) -> NoReturn:
+    def persistent_load(self, label: Any) -> NoReturn:
         raise _NotPlain
 
 
@@ -86,8 +89,8 @@ class _Checking(pickle._Unpickler):
         super().__init__(io.BytesIO(data))
         self.shared = shared
 
-    def persistent_load(self, index: int) -> object:
-        if not _is_record_class(value := self.shared[index]):
+    def persistent_load(self, label: Any) -> object:
+        if not _is_record_class(value := find(self.shared, label)):
             _refuse(getattr(value, "__name__", "a function"))
         return value
 
@@ -123,7 +126,18 @@ def _is_record_class(value: object) -> bool:
     """Reports whether a value is a class that only holds data. A pickle may call it with any arguments."""
     if not isinstance(value, type) or any("__call__" in vars(base) for base in value.__mro__):
         return False
-    return issubclass(value, (tuple, enum.Enum)) or "__dataclass_fields__" in vars(value)
+    if isinstance(value, enum.EnumMeta) and len(value):  # a call only finds a member
+        return True
+    hooks = (getattr(value, name, None) for name in _HOOKS)
+    is_record = issubclass(value, tuple) or "__dataclass_fields__" in vars(value)
+    return is_record and not any(map(_is_handwritten, hooks))
+
+
+def _is_handwritten(method: Any) -> bool:
+    """Reports whether a method is Python code that neither `dataclass` nor `namedtuple` has made."""
+    if not hasattr(method, "__code__") or method.__module__ == "dataclasses":
+        return False
+    return bool(method.__name__ == "__post_init__" or method.__code__.co_filename != "<string>")
 
 
 def _getattr(owner: Any, name: str) -> Any:

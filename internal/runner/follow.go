@@ -223,7 +223,8 @@ func (r *run) explainWaits(ctx context.Context, id string, idleSince *atomic.Poi
 // the job has already ended.
 func (r *run) cancel(calls context.Context, reason string) {
 	id := r.latest.Load().GetId()
-	if _, err := r.client.Cancel(calls, id, reason); err != nil && api.CodeOf(err) != api.Conflict {
+	_, err := r.client.Cancel(calls, id, reason)
+	if err != nil && api.CodeOf(err) != api.Conflict && r.latest.Load().GetEnded() == nil {
 		r.notef("job %s could not be cancelled: %v", id, err)
 	}
 }

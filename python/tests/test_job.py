@@ -167,3 +167,13 @@ def test_progress_in_a_notebook(monkeypatch):
     with started("return x") as job:
         job.wait()
     assert shown[-1].startswith('<progress value="1.000"></progress> 2 of 2 records')
+
+
+def test_env_is_on_no_command_line():
+    def look(_):
+        return os.environ["KEY"], Path(f"/proc/{os.getppid()}/cmdline").read_text()
+
+    [(key, command_line)] = mill.map(look, [1], env={"KEY": "sesame"})
+    assert key == "sesame"
+    assert "job.json" in command_line
+    assert "sesame" not in command_line

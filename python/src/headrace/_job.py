@@ -70,6 +70,10 @@ class Job:
         """Starts the job of a job file. `wait` calls `restore` for each bad input."""
         flags = {**self.target.options, **{name: value for name, value in flags.items() if value is not None}}
         self._restore = restore
+        if env := flags.pop("env", None):  # it often has keys, and other users can read a command line
+            for stage in spec.get("stages", []):
+                if "python" in stage:
+                    stage["python_options"]["env"] = {name: str(value) for name, value in env.items()}
         self._events = events = Events(bool(flags.get("quiet")), self.target.trusted)
         if self.target.kind == "cluster":
             command, flags = "submit", self._for_cluster(spec, flags)

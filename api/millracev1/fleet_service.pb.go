@@ -263,9 +263,13 @@ type Worker struct {
 	// The number of the worker's GPUs.
 	Gpus uint32 `protobuf:"varint,23,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// The end of the worker's allocation; absent if it has none.
-	Until         *timestamppb.Timestamp `protobuf:"bytes,24,opt,name=until,proto3" json:"until,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Until *timestamppb.Timestamp `protobuf:"bytes,24,opt,name=until,proto3" json:"until,omitempty"`
+	// See Heartbeat.used_cores.
+	UsedCores float32 `protobuf:"fixed32,25,opt,name=used_cores,json=usedCores,proto3" json:"used_cores,omitempty"`
+	// See Heartbeat.used_memory_bytes.
+	UsedMemoryBytes int64 `protobuf:"varint,26,opt,name=used_memory_bytes,json=usedMemoryBytes,proto3" json:"used_memory_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Worker) Reset() {
@@ -450,6 +454,20 @@ func (x *Worker) GetUntil() *timestamppb.Timestamp {
 		return x.Until
 	}
 	return nil
+}
+
+func (x *Worker) GetUsedCores() float32 {
+	if x != nil {
+		return x.UsedCores
+	}
+	return 0
+}
+
+func (x *Worker) GetUsedMemoryBytes() int64 {
+	if x != nil {
+		return x.UsedMemoryBytes
+	}
+	return 0
 }
 
 // WorkerKind describes workers that could be started.
@@ -1660,7 +1678,7 @@ var File_millrace_v1_fleet_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xd3\x06\n" +
+	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x9e\a\n" +
 	"\x06Worker\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x18.millrace.v1.WorkerStateR\x05state\x12\x16\n" +
@@ -1687,7 +1705,10 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x06failed\x18\x15 \x01(\x03R\x06failed\x12\x18\n" +
 	"\acrashes\x18\x16 \x01(\rR\acrashes\x12\x12\n" +
 	"\x04gpus\x18\x17 \x01(\rR\x04gpus\x120\n" +
-	"\x05until\x18\x18 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\x1a9\n" +
+	"\x05until\x18\x18 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\x12\x1d\n" +
+	"\n" +
+	"used_cores\x18\x19 \x01(\x02R\tusedCores\x12*\n" +
+	"\x11used_memory_bytes\x18\x1a \x01(\x03R\x0fusedMemoryBytes\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbc\x01\n" +

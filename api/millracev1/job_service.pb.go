@@ -135,8 +135,12 @@ type Job struct {
 	Retriable bool `protobuf:"varint,17,opt,name=retriable,proto3" json:"retriable,omitempty"`
 	// The job had dead letters, and DropDeadLetters has deleted them.
 	DeadLettersDropped bool `protobuf:"varint,18,opt,name=dead_letters_dropped,json=deadLettersDropped,proto3" json:"dead_letters_dropped,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The name, or else the start of the job's query, program or function; at most 100 bytes.
+	Title string `protobuf:"bytes,19,opt,name=title,proto3" json:"title,omitempty"`
+	// The job is a stream.
+	Follows       bool `protobuf:"varint,20,opt,name=follows,proto3" json:"follows,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
@@ -295,6 +299,20 @@ func (x *Job) GetDeadLettersDropped() bool {
 	return false
 }
 
+func (x *Job) GetTitle() string {
+	if x != nil {
+		return x.Title
+	}
+	return ""
+}
+
+func (x *Job) GetFollows() bool {
+	if x != nil {
+		return x.Follows
+	}
+	return false
+}
+
 // JobStats is a job's progress in numbers.
 type JobStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -340,7 +358,11 @@ type JobStats struct {
 	// The oldest batches that take unusually long, at most 3.
 	Slow []*RunningBatch `protobuf:"bytes,19,rep,name=slow,proto3" json:"slow,omitempty"`
 	// The error of a batch that is being retried; at most 1,000 bytes.
-	Retrying      string `protobuf:"bytes,20,opt,name=retrying,proto3" json:"retrying,omitempty"`
+	Retrying string `protobuf:"bytes,20,opt,name=retrying,proto3" json:"retrying,omitempty"`
+	// Why the job is slower than it could be, the most costly reason first; at most 3.
+	Reasons []*SlowReason `protobuf:"bytes,21,rep,name=reasons,proto3" json:"reasons,omitempty"`
+	// A stream's latest report.
+	Stream        *StreamStatus `protobuf:"bytes,22,opt,name=stream,proto3" json:"stream,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -515,6 +537,84 @@ func (x *JobStats) GetRetrying() string {
 	return ""
 }
 
+func (x *JobStats) GetReasons() []*SlowReason {
+	if x != nil {
+		return x.Reasons
+	}
+	return nil
+}
+
+func (x *JobStats) GetStream() *StreamStatus {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+// SlowReason is one answer to "why is it slow?".
+type SlowReason struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A fixed word for programs, such as "retries".
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// One sentence with the cause and its number.
+	Finding string `protobuf:"bytes,2,opt,name=finding,proto3" json:"finding,omitempty"`
+	// One sentence on what to do.
+	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SlowReason) Reset() {
+	*x = SlowReason{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SlowReason) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SlowReason) ProtoMessage() {}
+
+func (x *SlowReason) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SlowReason.ProtoReflect.Descriptor instead.
+func (*SlowReason) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *SlowReason) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *SlowReason) GetFinding() string {
+	if x != nil {
+		return x.Finding
+	}
+	return ""
+}
+
+func (x *SlowReason) GetAdvice() string {
+	if x != nil {
+		return x.Advice
+	}
+	return ""
+}
+
 // Items counts a job's input in the user's units.
 type Items struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -530,7 +630,7 @@ type Items struct {
 
 func (x *Items) Reset() {
 	*x = Items{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -542,7 +642,7 @@ func (x *Items) String() string {
 func (*Items) ProtoMessage() {}
 
 func (x *Items) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -555,7 +655,7 @@ func (x *Items) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Items.ProtoReflect.Descriptor instead.
 func (*Items) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Items) GetUnit() string {
@@ -600,7 +700,7 @@ type SlotTime struct {
 
 func (x *SlotTime) Reset() {
 	*x = SlotTime{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -612,7 +712,7 @@ func (x *SlotTime) String() string {
 func (*SlotTime) ProtoMessage() {}
 
 func (x *SlotTime) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -625,7 +725,7 @@ func (x *SlotTime) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotTime.ProtoReflect.Descriptor instead.
 func (*SlotTime) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SlotTime) GetUseful() *durationpb.Duration {
@@ -710,7 +810,7 @@ type SubmitJobRequest struct {
 
 func (x *SubmitJobRequest) Reset() {
 	*x = SubmitJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -722,7 +822,7 @@ func (x *SubmitJobRequest) String() string {
 func (*SubmitJobRequest) ProtoMessage() {}
 
 func (x *SubmitJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -735,7 +835,7 @@ func (x *SubmitJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitJobRequest.ProtoReflect.Descriptor instead.
 func (*SubmitJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SubmitJobRequest) GetSpec() *JobSpec {
@@ -821,7 +921,7 @@ type SubmitJobResponse struct {
 
 func (x *SubmitJobResponse) Reset() {
 	*x = SubmitJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -833,7 +933,7 @@ func (x *SubmitJobResponse) String() string {
 func (*SubmitJobResponse) ProtoMessage() {}
 
 func (x *SubmitJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -846,7 +946,7 @@ func (x *SubmitJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitJobResponse.ProtoReflect.Descriptor instead.
 func (*SubmitJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SubmitJobResponse) GetJob() *Job {
@@ -876,7 +976,7 @@ type SubmitLargeJobRequest struct {
 
 func (x *SubmitLargeJobRequest) Reset() {
 	*x = SubmitLargeJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -888,7 +988,7 @@ func (x *SubmitLargeJobRequest) String() string {
 func (*SubmitLargeJobRequest) ProtoMessage() {}
 
 func (x *SubmitLargeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -901,7 +1001,7 @@ func (x *SubmitLargeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitLargeJobRequest.ProtoReflect.Descriptor instead.
 func (*SubmitLargeJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SubmitLargeJobRequest) GetSizeBytes() int64 {
@@ -931,7 +1031,7 @@ type SubmitLargeJobResponse struct {
 
 func (x *SubmitLargeJobResponse) Reset() {
 	*x = SubmitLargeJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1043,7 @@ func (x *SubmitLargeJobResponse) String() string {
 func (*SubmitLargeJobResponse) ProtoMessage() {}
 
 func (x *SubmitLargeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1056,7 @@ func (x *SubmitLargeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitLargeJobResponse.ProtoReflect.Descriptor instead.
 func (*SubmitLargeJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SubmitLargeJobResponse) GetJob() *Job {
@@ -988,7 +1088,7 @@ type UploadFileRequest struct {
 
 func (x *UploadFileRequest) Reset() {
 	*x = UploadFileRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1000,7 +1100,7 @@ func (x *UploadFileRequest) String() string {
 func (*UploadFileRequest) ProtoMessage() {}
 
 func (x *UploadFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1013,7 +1113,7 @@ func (x *UploadFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadFileRequest.ProtoReflect.Descriptor instead.
 func (*UploadFileRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *UploadFileRequest) GetId() string {
@@ -1046,7 +1146,7 @@ type UploadFileResponse struct {
 
 func (x *UploadFileResponse) Reset() {
 	*x = UploadFileResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1058,7 +1158,7 @@ func (x *UploadFileResponse) String() string {
 func (*UploadFileResponse) ProtoMessage() {}
 
 func (x *UploadFileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1071,7 +1171,7 @@ func (x *UploadFileResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadFileResponse.ProtoReflect.Descriptor instead.
 func (*UploadFileResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{10}
 }
 
 // StartJobRequest names a job.
@@ -1085,7 +1185,7 @@ type StartJobRequest struct {
 
 func (x *StartJobRequest) Reset() {
 	*x = StartJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1097,7 +1197,7 @@ func (x *StartJobRequest) String() string {
 func (*StartJobRequest) ProtoMessage() {}
 
 func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1110,7 +1210,7 @@ func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobRequest.ProtoReflect.Descriptor instead.
 func (*StartJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StartJobRequest) GetId() string {
@@ -1131,7 +1231,7 @@ type StartJobResponse struct {
 
 func (x *StartJobResponse) Reset() {
 	*x = StartJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1143,7 +1243,7 @@ func (x *StartJobResponse) String() string {
 func (*StartJobResponse) ProtoMessage() {}
 
 func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1156,7 +1256,7 @@ func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobResponse.ProtoReflect.Descriptor instead.
 func (*StartJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StartJobResponse) GetJob() *Job {
@@ -1180,7 +1280,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1292,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1205,7 +1305,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetJobRequest) GetId() string {
@@ -1233,7 +1333,7 @@ type GetJobResponse struct {
 
 func (x *GetJobResponse) Reset() {
 	*x = GetJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1245,7 +1345,7 @@ func (x *GetJobResponse) String() string {
 func (*GetJobResponse) ProtoMessage() {}
 
 func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1258,7 +1358,7 @@ func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobResponse.ProtoReflect.Descriptor instead.
 func (*GetJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetJobResponse) GetJob() *Job {
@@ -1280,14 +1380,24 @@ type ListJobsRequest struct {
 	// Only jobs that the caller may cancel or change.
 	Changeable bool `protobuf:"varint,4,opt,name=changeable,proto3" json:"changeable,omitempty"`
 	// See GetJobRequest.allow_stale.
-	AllowStale    bool `protobuf:"varint,5,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	AllowStale bool `protobuf:"varint,5,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	// Only jobs in this state.
+	State JobState `protobuf:"varint,6,opt,name=state,proto3,enum=millrace.v1.JobState" json:"state,omitempty"`
+	// Only jobs whose ID, title or user contains this text, ignoring case.
+	Search string `protobuf:"bytes,7,opt,name=search,proto3" json:"search,omitempty"`
+	// Only jobs that have ended.
+	Ended bool `protobuf:"varint,8,opt,name=ended,proto3" json:"ended,omitempty"`
+	// Only jobs that have set records aside.
+	WithBadRecords bool `protobuf:"varint,9,opt,name=with_bad_records,json=withBadRecords,proto3" json:"with_bad_records,omitempty"`
+	// The number of matching jobs to skip.
+	Skip          uint32 `protobuf:"varint,10,opt,name=skip,proto3" json:"skip,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListJobsRequest) Reset() {
 	*x = ListJobsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1299,7 +1409,7 @@ func (x *ListJobsRequest) String() string {
 func (*ListJobsRequest) ProtoMessage() {}
 
 func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1312,7 +1422,7 @@ func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsRequest.ProtoReflect.Descriptor instead.
 func (*ListJobsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListJobsRequest) GetLimit() uint32 {
@@ -1350,18 +1460,55 @@ func (x *ListJobsRequest) GetAllowStale() bool {
 	return false
 }
 
+func (x *ListJobsRequest) GetState() JobState {
+	if x != nil {
+		return x.State
+	}
+	return JobState_JOB_STATE_UNSPECIFIED
+}
+
+func (x *ListJobsRequest) GetSearch() string {
+	if x != nil {
+		return x.Search
+	}
+	return ""
+}
+
+func (x *ListJobsRequest) GetEnded() bool {
+	if x != nil {
+		return x.Ended
+	}
+	return false
+}
+
+func (x *ListJobsRequest) GetWithBadRecords() bool {
+	if x != nil {
+		return x.WithBadRecords
+	}
+	return false
+}
+
+func (x *ListJobsRequest) GetSkip() uint32 {
+	if x != nil {
+		return x.Skip
+	}
+	return 0
+}
+
 // ListJobsResponse answers ListJobs.
 type ListJobsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The jobs, newest first.
-	Jobs          []*Job `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
+	Jobs []*Job `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
+	// The number of all jobs that match.
+	Matching      uint32 `protobuf:"varint,2,opt,name=matching,proto3" json:"matching,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListJobsResponse) Reset() {
 	*x = ListJobsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1373,7 +1520,7 @@ func (x *ListJobsResponse) String() string {
 func (*ListJobsResponse) ProtoMessage() {}
 
 func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1386,7 +1533,7 @@ func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsResponse.ProtoReflect.Descriptor instead.
 func (*ListJobsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListJobsResponse) GetJobs() []*Job {
@@ -1394,6 +1541,13 @@ func (x *ListJobsResponse) GetJobs() []*Job {
 		return x.Jobs
 	}
 	return nil
+}
+
+func (x *ListJobsResponse) GetMatching() uint32 {
+	if x != nil {
+		return x.Matching
+	}
+	return 0
 }
 
 // WatchJobRequest names a job.
@@ -1407,7 +1561,7 @@ type WatchJobRequest struct {
 
 func (x *WatchJobRequest) Reset() {
 	*x = WatchJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1419,7 +1573,7 @@ func (x *WatchJobRequest) String() string {
 func (*WatchJobRequest) ProtoMessage() {}
 
 func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1432,7 +1586,7 @@ func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobRequest.ProtoReflect.Descriptor instead.
 func (*WatchJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WatchJobRequest) GetId() string {
@@ -1453,7 +1607,7 @@ type WatchJobResponse struct {
 
 func (x *WatchJobResponse) Reset() {
 	*x = WatchJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1465,7 +1619,7 @@ func (x *WatchJobResponse) String() string {
 func (*WatchJobResponse) ProtoMessage() {}
 
 func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1478,7 +1632,7 @@ func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobResponse.ProtoReflect.Descriptor instead.
 func (*WatchJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WatchJobResponse) GetJob() *Job {
@@ -1501,7 +1655,7 @@ type CancelJobRequest struct {
 
 func (x *CancelJobRequest) Reset() {
 	*x = CancelJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1513,7 +1667,7 @@ func (x *CancelJobRequest) String() string {
 func (*CancelJobRequest) ProtoMessage() {}
 
 func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1526,7 +1680,7 @@ func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobRequest.ProtoReflect.Descriptor instead.
 func (*CancelJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CancelJobRequest) GetId() string {
@@ -1554,7 +1708,7 @@ type CancelJobResponse struct {
 
 func (x *CancelJobResponse) Reset() {
 	*x = CancelJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1566,7 +1720,7 @@ func (x *CancelJobResponse) String() string {
 func (*CancelJobResponse) ProtoMessage() {}
 
 func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1579,7 +1733,7 @@ func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobResponse.ProtoReflect.Descriptor instead.
 func (*CancelJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CancelJobResponse) GetJob() *Job {
@@ -1600,7 +1754,7 @@ type PauseJobRequest struct {
 
 func (x *PauseJobRequest) Reset() {
 	*x = PauseJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1766,7 @@ func (x *PauseJobRequest) String() string {
 func (*PauseJobRequest) ProtoMessage() {}
 
 func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1779,7 @@ func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobRequest.ProtoReflect.Descriptor instead.
 func (*PauseJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PauseJobRequest) GetId() string {
@@ -1646,7 +1800,7 @@ type PauseJobResponse struct {
 
 func (x *PauseJobResponse) Reset() {
 	*x = PauseJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1812,7 @@ func (x *PauseJobResponse) String() string {
 func (*PauseJobResponse) ProtoMessage() {}
 
 func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1825,7 @@ func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobResponse.ProtoReflect.Descriptor instead.
 func (*PauseJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PauseJobResponse) GetJob() *Job {
@@ -1692,7 +1846,7 @@ type ResumeJobRequest struct {
 
 func (x *ResumeJobRequest) Reset() {
 	*x = ResumeJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1704,7 +1858,7 @@ func (x *ResumeJobRequest) String() string {
 func (*ResumeJobRequest) ProtoMessage() {}
 
 func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1717,7 +1871,7 @@ func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobRequest.ProtoReflect.Descriptor instead.
 func (*ResumeJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ResumeJobRequest) GetId() string {
@@ -1738,7 +1892,7 @@ type ResumeJobResponse struct {
 
 func (x *ResumeJobResponse) Reset() {
 	*x = ResumeJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1750,7 +1904,7 @@ func (x *ResumeJobResponse) String() string {
 func (*ResumeJobResponse) ProtoMessage() {}
 
 func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1763,7 +1917,7 @@ func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobResponse.ProtoReflect.Descriptor instead.
 func (*ResumeJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ResumeJobResponse) GetJob() *Job {
@@ -1788,7 +1942,7 @@ type ExplainJobRequest struct {
 
 func (x *ExplainJobRequest) Reset() {
 	*x = ExplainJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1800,7 +1954,7 @@ func (x *ExplainJobRequest) String() string {
 func (*ExplainJobRequest) ProtoMessage() {}
 
 func (x *ExplainJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1813,7 +1967,7 @@ func (x *ExplainJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainJobRequest.ProtoReflect.Descriptor instead.
 func (*ExplainJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ExplainJobRequest) GetId() string {
@@ -1857,7 +2011,7 @@ type ExplainJobResponse struct {
 
 func (x *ExplainJobResponse) Reset() {
 	*x = ExplainJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1869,7 +2023,7 @@ func (x *ExplainJobResponse) String() string {
 func (*ExplainJobResponse) ProtoMessage() {}
 
 func (x *ExplainJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1882,7 +2036,7 @@ func (x *ExplainJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainJobResponse.ProtoReflect.Descriptor instead.
 func (*ExplainJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ExplainJobResponse) GetPlan() *Plan {
@@ -1955,7 +2109,7 @@ type RunningBatch struct {
 
 func (x *RunningBatch) Reset() {
 	*x = RunningBatch{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1967,7 +2121,7 @@ func (x *RunningBatch) String() string {
 func (*RunningBatch) ProtoMessage() {}
 
 func (x *RunningBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1980,7 +2134,7 @@ func (x *RunningBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningBatch.ProtoReflect.Descriptor instead.
 func (*RunningBatch) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RunningBatch) GetBatch() uint32 {
@@ -2084,14 +2238,16 @@ type ReadResultRequest struct {
 	// When a reader resumes: the version in the header that it got first. The call fails if the result
 	// has changed since: with FAILED_PRECONDITION after RetryJob, and with ABORTED after a restart
 	// (see SubmitJobRequest.rereads).
-	Version       *uint64 `protobuf:"varint,3,opt,name=version,proto3,oneof" json:"version,omitempty"`
+	Version *uint64 `protobuf:"varint,3,opt,name=version,proto3,oneof" json:"version,omitempty"`
+	// See GetJobRequest.allow_stale.
+	AllowStale    bool `protobuf:"varint,4,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadResultRequest) Reset() {
 	*x = ReadResultRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2103,7 +2259,7 @@ func (x *ReadResultRequest) String() string {
 func (*ReadResultRequest) ProtoMessage() {}
 
 func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2116,7 +2272,7 @@ func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultRequest.ProtoReflect.Descriptor instead.
 func (*ReadResultRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReadResultRequest) GetId() string {
@@ -2140,6 +2296,13 @@ func (x *ReadResultRequest) GetVersion() uint64 {
 	return 0
 }
 
+func (x *ReadResultRequest) GetAllowStale() bool {
+	if x != nil {
+		return x.AllowStale
+	}
+	return false
+}
+
 // ReadResultResponse is a chunk of a result.
 type ReadResultResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2155,7 +2318,7 @@ type ReadResultResponse struct {
 
 func (x *ReadResultResponse) Reset() {
 	*x = ReadResultResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2167,7 +2330,7 @@ func (x *ReadResultResponse) String() string {
 func (*ReadResultResponse) ProtoMessage() {}
 
 func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2180,7 +2343,7 @@ func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultResponse.ProtoReflect.Descriptor instead.
 func (*ReadResultResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReadResultResponse) GetHeader() *ResultHeader {
@@ -2219,7 +2382,7 @@ type ResultHeader struct {
 
 func (x *ResultHeader) Reset() {
 	*x = ResultHeader{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2231,7 +2394,7 @@ func (x *ResultHeader) String() string {
 func (*ResultHeader) ProtoMessage() {}
 
 func (x *ResultHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2244,7 +2407,7 @@ func (x *ResultHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultHeader.ProtoReflect.Descriptor instead.
 func (*ResultHeader) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ResultHeader) GetFormat() Format {
@@ -2279,7 +2442,7 @@ type RemoveJobRequest struct {
 
 func (x *RemoveJobRequest) Reset() {
 	*x = RemoveJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2291,7 +2454,7 @@ func (x *RemoveJobRequest) String() string {
 func (*RemoveJobRequest) ProtoMessage() {}
 
 func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2304,7 +2467,7 @@ func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobRequest.ProtoReflect.Descriptor instead.
 func (*RemoveJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RemoveJobRequest) GetId() string {
@@ -2323,7 +2486,7 @@ type RemoveJobResponse struct {
 
 func (x *RemoveJobResponse) Reset() {
 	*x = RemoveJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2335,7 +2498,7 @@ func (x *RemoveJobResponse) String() string {
 func (*RemoveJobResponse) ProtoMessage() {}
 
 func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2348,7 +2511,7 @@ func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobResponse.ProtoReflect.Descriptor instead.
 func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
 }
 
 // ReadDeadLettersRequest names a job.
@@ -2358,14 +2521,16 @@ type ReadDeadLettersRequest struct {
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// When a reader resumes: the version of the letters that it has. FAILED_PRECONDITION: letters
 	// were retried or dropped since.
-	Version       *uint64 `protobuf:"fixed64,2,opt,name=version,proto3,oneof" json:"version,omitempty"`
+	Version *uint64 `protobuf:"fixed64,2,opt,name=version,proto3,oneof" json:"version,omitempty"`
+	// See GetJobRequest.allow_stale.
+	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadDeadLettersRequest) Reset() {
 	*x = ReadDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2377,7 +2542,7 @@ func (x *ReadDeadLettersRequest) String() string {
 func (*ReadDeadLettersRequest) ProtoMessage() {}
 
 func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2390,7 +2555,7 @@ func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ReadDeadLettersRequest) GetId() string {
@@ -2407,6 +2572,13 @@ func (x *ReadDeadLettersRequest) GetVersion() uint64 {
 	return 0
 }
 
+func (x *ReadDeadLettersRequest) GetAllowStale() bool {
+	if x != nil {
+		return x.AllowStale
+	}
+	return false
+}
+
 // ReadDeadLettersResponse is a page of a job's dead letters.
 type ReadDeadLettersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2420,7 +2592,7 @@ type ReadDeadLettersResponse struct {
 
 func (x *ReadDeadLettersResponse) Reset() {
 	*x = ReadDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2432,7 +2604,7 @@ func (x *ReadDeadLettersResponse) String() string {
 func (*ReadDeadLettersResponse) ProtoMessage() {}
 
 func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2445,7 +2617,7 @@ func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
@@ -2473,7 +2645,7 @@ type DropDeadLettersRequest struct {
 
 func (x *DropDeadLettersRequest) Reset() {
 	*x = DropDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2485,7 +2657,7 @@ func (x *DropDeadLettersRequest) String() string {
 func (*DropDeadLettersRequest) ProtoMessage() {}
 
 func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2498,7 +2670,7 @@ func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DropDeadLettersRequest) GetId() string {
@@ -2517,7 +2689,7 @@ type DropDeadLettersResponse struct {
 
 func (x *DropDeadLettersResponse) Reset() {
 	*x = DropDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2529,7 +2701,7 @@ func (x *DropDeadLettersResponse) String() string {
 func (*DropDeadLettersResponse) ProtoMessage() {}
 
 func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2542,7 +2714,7 @@ func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
 }
 
 // RetryJobRequest names a job.
@@ -2556,7 +2728,7 @@ type RetryJobRequest struct {
 
 func (x *RetryJobRequest) Reset() {
 	*x = RetryJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2568,7 +2740,7 @@ func (x *RetryJobRequest) String() string {
 func (*RetryJobRequest) ProtoMessage() {}
 
 func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2581,7 +2753,7 @@ func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobRequest.ProtoReflect.Descriptor instead.
 func (*RetryJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RetryJobRequest) GetId() string {
@@ -2610,7 +2782,7 @@ type RetryJobResponse struct {
 
 func (x *RetryJobResponse) Reset() {
 	*x = RetryJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2622,7 +2794,7 @@ func (x *RetryJobResponse) String() string {
 func (*RetryJobResponse) ProtoMessage() {}
 
 func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2635,7 +2807,7 @@ func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobResponse.ProtoReflect.Descriptor instead.
 func (*RetryJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RetryJobResponse) GetJob() *Job {
@@ -2682,7 +2854,7 @@ type GetBatchRequest struct {
 
 func (x *GetBatchRequest) Reset() {
 	*x = GetBatchRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2694,7 +2866,7 @@ func (x *GetBatchRequest) String() string {
 func (*GetBatchRequest) ProtoMessage() {}
 
 func (x *GetBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2707,7 +2879,7 @@ func (x *GetBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBatchRequest.ProtoReflect.Descriptor instead.
 func (*GetBatchRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetBatchRequest) GetId() string {
@@ -2737,14 +2909,16 @@ type ReadLogsRequest struct {
 	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Keep streaming until the job ends.
-	Follow        bool `protobuf:"varint,2,opt,name=follow,proto3" json:"follow,omitempty"`
+	Follow bool `protobuf:"varint,2,opt,name=follow,proto3" json:"follow,omitempty"`
+	// See GetJobRequest.allow_stale.
+	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadLogsRequest) Reset() {
 	*x = ReadLogsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2756,7 +2930,7 @@ func (x *ReadLogsRequest) String() string {
 func (*ReadLogsRequest) ProtoMessage() {}
 
 func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2769,7 +2943,7 @@ func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsRequest.ProtoReflect.Descriptor instead.
 func (*ReadLogsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ReadLogsRequest) GetId() string {
@@ -2782,6 +2956,13 @@ func (x *ReadLogsRequest) GetId() string {
 func (x *ReadLogsRequest) GetFollow() bool {
 	if x != nil {
 		return x.Follow
+	}
+	return false
+}
+
+func (x *ReadLogsRequest) GetAllowStale() bool {
+	if x != nil {
+		return x.AllowStale
 	}
 	return false
 }
@@ -2799,7 +2980,7 @@ type ReadLogsResponse struct {
 
 func (x *ReadLogsResponse) Reset() {
 	*x = ReadLogsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2811,7 +2992,7 @@ func (x *ReadLogsResponse) String() string {
 func (*ReadLogsResponse) ProtoMessage() {}
 
 func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2824,7 +3005,7 @@ func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsResponse.ProtoReflect.Descriptor instead.
 func (*ReadLogsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ReadLogsResponse) GetPage() *LogPage {
@@ -2852,7 +3033,7 @@ type LogPage struct {
 
 func (x *LogPage) Reset() {
 	*x = LogPage{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2864,7 +3045,7 @@ func (x *LogPage) String() string {
 func (*LogPage) ProtoMessage() {}
 
 func (x *LogPage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2877,7 +3058,7 @@ func (x *LogPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogPage.ProtoReflect.Descriptor instead.
 func (*LogPage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LogPage) GetEntries() []*LogEntry {
@@ -2908,7 +3089,7 @@ type LogEntry struct {
 
 func (x *LogEntry) Reset() {
 	*x = LogEntry{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2920,7 +3101,7 @@ func (x *LogEntry) String() string {
 func (*LogEntry) ProtoMessage() {}
 
 func (x *LogEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2933,7 +3114,7 @@ func (x *LogEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEntry.ProtoReflect.Descriptor instead.
 func (*LogEntry) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LogEntry) GetTime() *timestamppb.Timestamp {
@@ -2993,7 +3174,7 @@ type Place struct {
 
 func (x *Place) Reset() {
 	*x = Place{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3005,7 +3186,7 @@ func (x *Place) String() string {
 func (*Place) ProtoMessage() {}
 
 func (x *Place) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3018,7 +3199,7 @@ func (x *Place) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Place.ProtoReflect.Descriptor instead.
 func (*Place) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Place) GetFile() string {
@@ -3055,7 +3236,7 @@ type GetBatchResponse struct {
 
 func (x *GetBatchResponse) Reset() {
 	*x = GetBatchResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3067,7 +3248,7 @@ func (x *GetBatchResponse) String() string {
 func (*GetBatchResponse) ProtoMessage() {}
 
 func (x *GetBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3080,7 +3261,7 @@ func (x *GetBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBatchResponse.ProtoReflect.Descriptor instead.
 func (*GetBatchResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{44}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetBatchResponse) GetContext() *JobContext {
@@ -3101,7 +3282,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xb5\x05\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xe5\x05\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -3121,7 +3302,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\tuploading\x18\x0f \x01(\bR\tuploading\x127\n" +
 	"\tfinish_by\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12\x1c\n" +
 	"\tretriable\x18\x11 \x01(\bR\tretriable\x120\n" +
-	"\x14dead_letters_dropped\x18\x12 \x01(\bR\x12deadLettersDropped\"\xcb\x06\n" +
+	"\x14dead_letters_dropped\x18\x12 \x01(\bR\x12deadLettersDropped\x12\x14\n" +
+	"\x05title\x18\x13 \x01(\tR\x05title\x12\x18\n" +
+	"\afollows\x18\x14 \x01(\bR\afollows\"\xb1\a\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +
@@ -3145,7 +3328,14 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x06status\x18\x11 \x01(\tR\x06status\x12(\n" +
 	"\x05items\x18\x12 \x01(\v2\x12.millrace.v1.ItemsR\x05items\x12-\n" +
 	"\x04slow\x18\x13 \x03(\v2\x19.millrace.v1.RunningBatchR\x04slow\x12\x1a\n" +
-	"\bretrying\x18\x14 \x01(\tR\bretrying\"E\n" +
+	"\bretrying\x18\x14 \x01(\tR\bretrying\x121\n" +
+	"\areasons\x18\x15 \x03(\v2\x17.millrace.v1.SlowReasonR\areasons\x121\n" +
+	"\x06stream\x18\x16 \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\"R\n" +
+	"\n" +
+	"SlowReason\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
+	"\afinding\x18\x02 \x01(\tR\afinding\x12\x16\n" +
+	"\x06advice\x18\x03 \x01(\tR\x06advice\"E\n" +
 	"\x05Items\x12\x12\n" +
 	"\x04unit\x18\x01 \x01(\tR\x04unit\x12\x12\n" +
 	"\x04done\x18\x02 \x01(\x03R\x04done\x12\x14\n" +
@@ -3193,7 +3383,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\vallow_stale\x18\x02 \x01(\bR\n" +
 	"allowStale\"4\n" +
 	"\x0eGetJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\x90\x01\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xa9\x02\n" +
 	"\x0fListJobsRequest\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\rR\x05limit\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x12\n" +
@@ -3202,9 +3392,16 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"changeable\x18\x04 \x01(\bR\n" +
 	"changeable\x12\x1f\n" +
 	"\vallow_stale\x18\x05 \x01(\bR\n" +
-	"allowStale\"8\n" +
+	"allowStale\x12+\n" +
+	"\x05state\x18\x06 \x01(\x0e2\x15.millrace.v1.JobStateR\x05state\x12\x16\n" +
+	"\x06search\x18\a \x01(\tR\x06search\x12\x14\n" +
+	"\x05ended\x18\b \x01(\bR\x05ended\x12(\n" +
+	"\x10with_bad_records\x18\t \x01(\bR\x0ewithBadRecords\x12\x12\n" +
+	"\x04skip\x18\n" +
+	" \x01(\rR\x04skip\"T\n" +
 	"\x10ListJobsResponse\x12$\n" +
-	"\x04jobs\x18\x01 \x03(\v2\x10.millrace.v1.JobR\x04jobs\"!\n" +
+	"\x04jobs\x18\x01 \x03(\v2\x10.millrace.v1.JobR\x04jobs\x12\x1a\n" +
+	"\bmatching\x18\x02 \x01(\rR\bmatching\"!\n" +
 	"\x0fWatchJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"6\n" +
 	"\x10WatchJobResponse\x12\"\n" +
@@ -3248,11 +3445,13 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04left\x18\v \x01(\v2\x19.google.protobuf.DurationR\x04left\x12\x18\n" +
 	"\arecords\x18\f \x01(\x03R\arecords\x12\x1f\n" +
 	"\vslow_record\x18\r \x01(\tR\n" +
-	"slowRecord\"q\n" +
+	"slowRecord\"\x92\x01\n" +
 	"\x11ReadResultRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +
 	"\fskip_outputs\x18\x02 \x01(\x04R\vskipOutputs\x12\x1d\n" +
-	"\aversion\x18\x03 \x01(\x04H\x00R\aversion\x88\x01\x01B\n" +
+	"\aversion\x18\x03 \x01(\x04H\x00R\aversion\x88\x01\x01\x12\x1f\n" +
+	"\vallow_stale\x18\x04 \x01(\bR\n" +
+	"allowStaleB\n" +
 	"\n" +
 	"\b_version\"\x80\x01\n" +
 	"\x12ReadResultResponse\x121\n" +
@@ -3265,10 +3464,12 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\"\"\n" +
 	"\x10RemoveJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x13\n" +
-	"\x11RemoveJobResponse\"S\n" +
+	"\x11RemoveJobResponse\"t\n" +
 	"\x16ReadDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
-	"\aversion\x18\x02 \x01(\x06H\x00R\aversion\x88\x01\x01B\n" +
+	"\aversion\x18\x02 \x01(\x06H\x00R\aversion\x88\x01\x01\x12\x1f\n" +
+	"\vallow_stale\x18\x03 \x01(\bR\n" +
+	"allowStaleB\n" +
 	"\n" +
 	"\b_version\"f\n" +
 	"\x17ReadDeadLettersResponse\x121\n" +
@@ -3287,10 +3488,12 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0fGetBatchRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12(\n" +
-	"\x05place\x18\x03 \x01(\v2\x12.millrace.v1.PlaceR\x05place\"9\n" +
+	"\x05place\x18\x03 \x01(\v2\x12.millrace.v1.PlaceR\x05place\"Z\n" +
 	"\x0fReadLogsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
-	"\x06follow\x18\x02 \x01(\bR\x06follow\"P\n" +
+	"\x06follow\x18\x02 \x01(\bR\x06follow\x12\x1f\n" +
+	"\vallow_stale\x18\x03 \x01(\bR\n" +
+	"allowStale\"P\n" +
 	"\x10ReadLogsResponse\x12(\n" +
 	"\x04page\x18\x01 \x01(\v2\x14.millrace.v1.LogPageR\x04page\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\":\n" +
@@ -3355,168 +3558,173 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
 	(*Job)(nil),                     // 1: millrace.v1.Job
 	(*JobStats)(nil),                // 2: millrace.v1.JobStats
-	(*Items)(nil),                   // 3: millrace.v1.Items
-	(*SlotTime)(nil),                // 4: millrace.v1.SlotTime
-	(*SubmitJobRequest)(nil),        // 5: millrace.v1.SubmitJobRequest
-	(*SubmitJobResponse)(nil),       // 6: millrace.v1.SubmitJobResponse
-	(*SubmitLargeJobRequest)(nil),   // 7: millrace.v1.SubmitLargeJobRequest
-	(*SubmitLargeJobResponse)(nil),  // 8: millrace.v1.SubmitLargeJobResponse
-	(*UploadFileRequest)(nil),       // 9: millrace.v1.UploadFileRequest
-	(*UploadFileResponse)(nil),      // 10: millrace.v1.UploadFileResponse
-	(*StartJobRequest)(nil),         // 11: millrace.v1.StartJobRequest
-	(*StartJobResponse)(nil),        // 12: millrace.v1.StartJobResponse
-	(*GetJobRequest)(nil),           // 13: millrace.v1.GetJobRequest
-	(*GetJobResponse)(nil),          // 14: millrace.v1.GetJobResponse
-	(*ListJobsRequest)(nil),         // 15: millrace.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),        // 16: millrace.v1.ListJobsResponse
-	(*WatchJobRequest)(nil),         // 17: millrace.v1.WatchJobRequest
-	(*WatchJobResponse)(nil),        // 18: millrace.v1.WatchJobResponse
-	(*CancelJobRequest)(nil),        // 19: millrace.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),       // 20: millrace.v1.CancelJobResponse
-	(*PauseJobRequest)(nil),         // 21: millrace.v1.PauseJobRequest
-	(*PauseJobResponse)(nil),        // 22: millrace.v1.PauseJobResponse
-	(*ResumeJobRequest)(nil),        // 23: millrace.v1.ResumeJobRequest
-	(*ResumeJobResponse)(nil),       // 24: millrace.v1.ResumeJobResponse
-	(*ExplainJobRequest)(nil),       // 25: millrace.v1.ExplainJobRequest
-	(*ExplainJobResponse)(nil),      // 26: millrace.v1.ExplainJobResponse
-	(*RunningBatch)(nil),            // 27: millrace.v1.RunningBatch
-	(*ReadResultRequest)(nil),       // 28: millrace.v1.ReadResultRequest
-	(*ReadResultResponse)(nil),      // 29: millrace.v1.ReadResultResponse
-	(*ResultHeader)(nil),            // 30: millrace.v1.ResultHeader
-	(*RemoveJobRequest)(nil),        // 31: millrace.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),       // 32: millrace.v1.RemoveJobResponse
-	(*ReadDeadLettersRequest)(nil),  // 33: millrace.v1.ReadDeadLettersRequest
-	(*ReadDeadLettersResponse)(nil), // 34: millrace.v1.ReadDeadLettersResponse
-	(*DropDeadLettersRequest)(nil),  // 35: millrace.v1.DropDeadLettersRequest
-	(*DropDeadLettersResponse)(nil), // 36: millrace.v1.DropDeadLettersResponse
-	(*RetryJobRequest)(nil),         // 37: millrace.v1.RetryJobRequest
-	(*RetryJobResponse)(nil),        // 38: millrace.v1.RetryJobResponse
-	(*GetBatchRequest)(nil),         // 39: millrace.v1.GetBatchRequest
-	(*ReadLogsRequest)(nil),         // 40: millrace.v1.ReadLogsRequest
-	(*ReadLogsResponse)(nil),        // 41: millrace.v1.ReadLogsResponse
-	(*LogPage)(nil),                 // 42: millrace.v1.LogPage
-	(*LogEntry)(nil),                // 43: millrace.v1.LogEntry
-	(*Place)(nil),                   // 44: millrace.v1.Place
-	(*GetBatchResponse)(nil),        // 45: millrace.v1.GetBatchResponse
-	(*Failure)(nil),                 // 46: millrace.v1.Failure
-	(OutcomeClass)(0),               // 47: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 48: google.protobuf.Timestamp
-	(*Counters)(nil),                // 49: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 50: google.protobuf.Duration
-	(*BadRecord)(nil),               // 51: millrace.v1.BadRecord
-	(*JobSpec)(nil),                 // 52: millrace.v1.JobSpec
-	(*Upload)(nil),                  // 53: millrace.v1.Upload
-	(*Plan)(nil),                    // 54: millrace.v1.Plan
-	(LeaseKind)(0),                  // 55: millrace.v1.LeaseKind
-	(Format)(0),                     // 56: millrace.v1.Format
-	(*Column)(nil),                  // 57: millrace.v1.Column
-	(*DeadLetter)(nil),              // 58: millrace.v1.DeadLetter
-	(*Range)(nil),                   // 59: millrace.v1.Range
-	(*JobContext)(nil),              // 60: millrace.v1.JobContext
-	(*Lease)(nil),                   // 61: millrace.v1.Lease
+	(*SlowReason)(nil),              // 3: millrace.v1.SlowReason
+	(*Items)(nil),                   // 4: millrace.v1.Items
+	(*SlotTime)(nil),                // 5: millrace.v1.SlotTime
+	(*SubmitJobRequest)(nil),        // 6: millrace.v1.SubmitJobRequest
+	(*SubmitJobResponse)(nil),       // 7: millrace.v1.SubmitJobResponse
+	(*SubmitLargeJobRequest)(nil),   // 8: millrace.v1.SubmitLargeJobRequest
+	(*SubmitLargeJobResponse)(nil),  // 9: millrace.v1.SubmitLargeJobResponse
+	(*UploadFileRequest)(nil),       // 10: millrace.v1.UploadFileRequest
+	(*UploadFileResponse)(nil),      // 11: millrace.v1.UploadFileResponse
+	(*StartJobRequest)(nil),         // 12: millrace.v1.StartJobRequest
+	(*StartJobResponse)(nil),        // 13: millrace.v1.StartJobResponse
+	(*GetJobRequest)(nil),           // 14: millrace.v1.GetJobRequest
+	(*GetJobResponse)(nil),          // 15: millrace.v1.GetJobResponse
+	(*ListJobsRequest)(nil),         // 16: millrace.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),        // 17: millrace.v1.ListJobsResponse
+	(*WatchJobRequest)(nil),         // 18: millrace.v1.WatchJobRequest
+	(*WatchJobResponse)(nil),        // 19: millrace.v1.WatchJobResponse
+	(*CancelJobRequest)(nil),        // 20: millrace.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),       // 21: millrace.v1.CancelJobResponse
+	(*PauseJobRequest)(nil),         // 22: millrace.v1.PauseJobRequest
+	(*PauseJobResponse)(nil),        // 23: millrace.v1.PauseJobResponse
+	(*ResumeJobRequest)(nil),        // 24: millrace.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),       // 25: millrace.v1.ResumeJobResponse
+	(*ExplainJobRequest)(nil),       // 26: millrace.v1.ExplainJobRequest
+	(*ExplainJobResponse)(nil),      // 27: millrace.v1.ExplainJobResponse
+	(*RunningBatch)(nil),            // 28: millrace.v1.RunningBatch
+	(*ReadResultRequest)(nil),       // 29: millrace.v1.ReadResultRequest
+	(*ReadResultResponse)(nil),      // 30: millrace.v1.ReadResultResponse
+	(*ResultHeader)(nil),            // 31: millrace.v1.ResultHeader
+	(*RemoveJobRequest)(nil),        // 32: millrace.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),       // 33: millrace.v1.RemoveJobResponse
+	(*ReadDeadLettersRequest)(nil),  // 34: millrace.v1.ReadDeadLettersRequest
+	(*ReadDeadLettersResponse)(nil), // 35: millrace.v1.ReadDeadLettersResponse
+	(*DropDeadLettersRequest)(nil),  // 36: millrace.v1.DropDeadLettersRequest
+	(*DropDeadLettersResponse)(nil), // 37: millrace.v1.DropDeadLettersResponse
+	(*RetryJobRequest)(nil),         // 38: millrace.v1.RetryJobRequest
+	(*RetryJobResponse)(nil),        // 39: millrace.v1.RetryJobResponse
+	(*GetBatchRequest)(nil),         // 40: millrace.v1.GetBatchRequest
+	(*ReadLogsRequest)(nil),         // 41: millrace.v1.ReadLogsRequest
+	(*ReadLogsResponse)(nil),        // 42: millrace.v1.ReadLogsResponse
+	(*LogPage)(nil),                 // 43: millrace.v1.LogPage
+	(*LogEntry)(nil),                // 44: millrace.v1.LogEntry
+	(*Place)(nil),                   // 45: millrace.v1.Place
+	(*GetBatchResponse)(nil),        // 46: millrace.v1.GetBatchResponse
+	(*Failure)(nil),                 // 47: millrace.v1.Failure
+	(OutcomeClass)(0),               // 48: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 49: google.protobuf.Timestamp
+	(*Counters)(nil),                // 50: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 51: google.protobuf.Duration
+	(*BadRecord)(nil),               // 52: millrace.v1.BadRecord
+	(*StreamStatus)(nil),            // 53: millrace.v1.StreamStatus
+	(*JobSpec)(nil),                 // 54: millrace.v1.JobSpec
+	(*Upload)(nil),                  // 55: millrace.v1.Upload
+	(*Plan)(nil),                    // 56: millrace.v1.Plan
+	(LeaseKind)(0),                  // 57: millrace.v1.LeaseKind
+	(Format)(0),                     // 58: millrace.v1.Format
+	(*Column)(nil),                  // 59: millrace.v1.Column
+	(*DeadLetter)(nil),              // 60: millrace.v1.DeadLetter
+	(*Range)(nil),                   // 61: millrace.v1.Range
+	(*JobContext)(nil),              // 62: millrace.v1.JobContext
+	(*Lease)(nil),                   // 63: millrace.v1.Lease
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	46, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	47, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	47, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	48, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
 	2,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	48, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	48, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	48, // 6: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	48, // 7: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
-	49, // 8: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	50, // 9: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	50, // 10: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	50, // 11: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	50, // 12: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	51, // 13: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
-	4,  // 14: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
-	3,  // 15: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
-	27, // 16: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
-	50, // 17: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	50, // 18: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	50, // 19: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	50, // 20: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
-	50, // 21: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	50, // 22: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	52, // 23: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	50, // 24: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	53, // 25: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	48, // 26: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	1,  // 27: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 28: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 29: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 30: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 31: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 32: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 33: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 34: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 35: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	54, // 36: millrace.v1.ExplainJobResponse.plan:type_name -> millrace.v1.Plan
-	27, // 37: millrace.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
-	55, // 38: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	44, // 39: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	50, // 40: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	50, // 41: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	50, // 42: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	30, // 43: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	56, // 44: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	57, // 45: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	58, // 46: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	1,  // 47: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	59, // 48: millrace.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
-	44, // 49: millrace.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
-	42, // 50: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	43, // 51: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	48, // 52: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	60, // 53: millrace.v1.GetBatchResponse.context:type_name -> millrace.v1.JobContext
-	61, // 54: millrace.v1.GetBatchResponse.lease:type_name -> millrace.v1.Lease
-	5,  // 55: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	7,  // 56: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	9,  // 57: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	11, // 58: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	13, // 59: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	15, // 60: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	17, // 61: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	19, // 62: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	21, // 63: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	23, // 64: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	25, // 65: millrace.v1.JobService.ExplainJob:input_type -> millrace.v1.ExplainJobRequest
-	28, // 66: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	31, // 67: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	33, // 68: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	35, // 69: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	37, // 70: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	40, // 71: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	39, // 72: millrace.v1.JobService.GetBatch:input_type -> millrace.v1.GetBatchRequest
-	6,  // 73: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	8,  // 74: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	10, // 75: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	12, // 76: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	14, // 77: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	16, // 78: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	18, // 79: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	20, // 80: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	22, // 81: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	24, // 82: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	26, // 83: millrace.v1.JobService.ExplainJob:output_type -> millrace.v1.ExplainJobResponse
-	29, // 84: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	32, // 85: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	34, // 86: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	36, // 87: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	38, // 88: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	41, // 89: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	45, // 90: millrace.v1.JobService.GetBatch:output_type -> millrace.v1.GetBatchResponse
-	73, // [73:91] is the sub-list for method output_type
-	55, // [55:73] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	49, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	49, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	49, // 6: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	49, // 7: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	50, // 8: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	51, // 9: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	51, // 10: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	51, // 11: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	51, // 12: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	52, // 13: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	5,  // 14: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
+	4,  // 15: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
+	28, // 16: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
+	3,  // 17: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
+	53, // 18: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
+	51, // 19: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	51, // 20: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	51, // 21: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	51, // 22: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
+	51, // 23: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	51, // 24: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	54, // 25: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	51, // 26: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	55, // 27: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	49, // 28: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	1,  // 29: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 30: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 31: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 32: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	0,  // 33: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
+	1,  // 34: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	1,  // 35: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 36: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 37: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 38: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	56, // 39: millrace.v1.ExplainJobResponse.plan:type_name -> millrace.v1.Plan
+	28, // 40: millrace.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
+	57, // 41: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	45, // 42: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	51, // 43: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	51, // 44: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	51, // 45: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	31, // 46: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	58, // 47: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	59, // 48: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	60, // 49: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	1,  // 50: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	61, // 51: millrace.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
+	45, // 52: millrace.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
+	43, // 53: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	44, // 54: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	49, // 55: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	62, // 56: millrace.v1.GetBatchResponse.context:type_name -> millrace.v1.JobContext
+	63, // 57: millrace.v1.GetBatchResponse.lease:type_name -> millrace.v1.Lease
+	6,  // 58: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	8,  // 59: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	10, // 60: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	12, // 61: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	14, // 62: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	16, // 63: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	18, // 64: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	20, // 65: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	22, // 66: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	24, // 67: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	26, // 68: millrace.v1.JobService.ExplainJob:input_type -> millrace.v1.ExplainJobRequest
+	29, // 69: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	32, // 70: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	34, // 71: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	36, // 72: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	38, // 73: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	41, // 74: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	40, // 75: millrace.v1.JobService.GetBatch:input_type -> millrace.v1.GetBatchRequest
+	7,  // 76: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	9,  // 77: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	11, // 78: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	13, // 79: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	15, // 80: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	17, // 81: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	19, // 82: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	21, // 83: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	23, // 84: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	25, // 85: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	27, // 86: millrace.v1.JobService.ExplainJob:output_type -> millrace.v1.ExplainJobResponse
+	30, // 87: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	33, // 88: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	35, // 89: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	37, // 90: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	39, // 91: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	42, // 92: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	46, // 93: millrace.v1.JobService.GetBatch:output_type -> millrace.v1.GetBatchResponse
+	76, // [76:94] is the sub-list for method output_type
+	58, // [58:76] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }
@@ -3527,15 +3735,15 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
 	file_millrace_v1_session_proto_init()
-	file_millrace_v1_job_service_proto_msgTypes[27].OneofWrappers = []any{}
-	file_millrace_v1_job_service_proto_msgTypes[32].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[28].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[33].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   45,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

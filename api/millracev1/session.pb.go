@@ -12,6 +12,7 @@ import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -970,9 +971,13 @@ type Heartbeat struct {
 	// Increases with each heartbeat of a session. The answer repeats it.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// The progress of running leases. Empty in an extra heartbeat that only measures the round trip.
-	Progress      []*Progress `protobuf:"bytes,2,rep,name=progress,proto3" json:"progress,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Progress []*Progress `protobuf:"bytes,2,rep,name=progress,proto3" json:"progress,omitempty"`
+	// The cores that the worker and its programs have used since the last heartbeat.
+	UsedCores float32 `protobuf:"fixed32,3,opt,name=used_cores,json=usedCores,proto3" json:"used_cores,omitempty"`
+	// The memory that they use.
+	UsedMemoryBytes int64 `protobuf:"varint,4,opt,name=used_memory_bytes,json=usedMemoryBytes,proto3" json:"used_memory_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Heartbeat) Reset() {
@@ -1019,6 +1024,20 @@ func (x *Heartbeat) GetProgress() []*Progress {
 	return nil
 }
 
+func (x *Heartbeat) GetUsedCores() float32 {
+	if x != nil {
+		return x.UsedCores
+	}
+	return 0
+}
+
+func (x *Heartbeat) GetUsedMemoryBytes() int64 {
+	if x != nil {
+		return x.UsedMemoryBytes
+	}
+	return 0
+}
+
 // Progress is the progress of one lease.
 type Progress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1031,7 +1050,11 @@ type Progress struct {
 	// The processor's latest status line; at most 400 bytes.
 	Status string `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
 	// The record of a call that has taken over a second so far; at most 400 bytes.
-	SlowRecord    string `protobuf:"bytes,5,opt,name=slow_record,json=slowRecord,proto3" json:"slow_record,omitempty"`
+	SlowRecord string `protobuf:"bytes,5,opt,name=slow_record,json=slowRecord,proto3" json:"slow_record,omitempty"`
+	// The share of the batch's work that is done, from 0 to 1; 0 if unknown.
+	ShareDone float32 `protobuf:"fixed32,6,opt,name=share_done,json=shareDone,proto3" json:"share_done,omitempty"`
+	// A stream's state.
+	Stream        *StreamStatus `protobuf:"bytes,7,opt,name=stream,proto3" json:"stream,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1101,6 +1124,293 @@ func (x *Progress) GetSlowRecord() string {
 	return ""
 }
 
+func (x *Progress) GetShareDone() float32 {
+	if x != nil {
+		return x.ShareDone
+	}
+	return 0
+}
+
+func (x *Progress) GetStream() *StreamStatus {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+// StreamStatus is the state of a running stream.
+type StreamStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How far the results are behind the input.
+	Lag *durationpb.Duration `protobuf:"bytes,1,opt,name=lag,proto3" json:"lag,omitempty"`
+	// The latency target.
+	Target *durationpb.Duration `protobuf:"bytes,2,opt,name=target,proto3" json:"target,omitempty"`
+	// The event time up to which windows are closed; absent without windows.
+	Watermark *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=watermark,proto3" json:"watermark,omitempty"`
+	// The file or partition that holds the watermark back.
+	HeldBackBy string `protobuf:"bytes,4,opt,name=held_back_by,json=heldBackBy,proto3" json:"held_back_by,omitempty"`
+	// The late records that were dropped.
+	LateRecords int64 `protobuf:"varint,5,opt,name=late_records,json=lateRecords,proto3" json:"late_records,omitempty"`
+	// The time of the last checkpoint.
+	Checkpoint *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
+	// The mean size of the latest epochs.
+	EpochRecords float32 `protobuf:"fixed32,7,opt,name=epoch_records,json=epochRecords,proto3" json:"epoch_records,omitempty"`
+	// Their mean time.
+	EpochTime *durationpb.Duration `protobuf:"bytes,8,opt,name=epoch_time,json=epochTime,proto3" json:"epoch_time,omitempty"`
+	// The mean time between their starts.
+	EpochDelay *durationpb.Duration `protobuf:"bytes,9,opt,name=epoch_delay,json=epochDelay,proto3" json:"epoch_delay,omitempty"`
+	// The files or partitions that are furthest behind, at most 20.
+	Partitions []*StreamPartition `protobuf:"bytes,10,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	// The latest closes of windows, at most 10.
+	Windows       []*ClosedWindow `protobuf:"bytes,11,rep,name=windows,proto3" json:"windows,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamStatus) Reset() {
+	*x = StreamStatus{}
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamStatus) ProtoMessage() {}
+
+func (x *StreamStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamStatus.ProtoReflect.Descriptor instead.
+func (*StreamStatus) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *StreamStatus) GetLag() *durationpb.Duration {
+	if x != nil {
+		return x.Lag
+	}
+	return nil
+}
+
+func (x *StreamStatus) GetTarget() *durationpb.Duration {
+	if x != nil {
+		return x.Target
+	}
+	return nil
+}
+
+func (x *StreamStatus) GetWatermark() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Watermark
+	}
+	return nil
+}
+
+func (x *StreamStatus) GetHeldBackBy() string {
+	if x != nil {
+		return x.HeldBackBy
+	}
+	return ""
+}
+
+func (x *StreamStatus) GetLateRecords() int64 {
+	if x != nil {
+		return x.LateRecords
+	}
+	return 0
+}
+
+func (x *StreamStatus) GetCheckpoint() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Checkpoint
+	}
+	return nil
+}
+
+func (x *StreamStatus) GetEpochRecords() float32 {
+	if x != nil {
+		return x.EpochRecords
+	}
+	return 0
+}
+
+func (x *StreamStatus) GetEpochTime() *durationpb.Duration {
+	if x != nil {
+		return x.EpochTime
+	}
+	return nil
+}
+
+func (x *StreamStatus) GetEpochDelay() *durationpb.Duration {
+	if x != nil {
+		return x.EpochDelay
+	}
+	return nil
+}
+
+func (x *StreamStatus) GetPartitions() []*StreamPartition {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
+func (x *StreamStatus) GetWindows() []*ClosedWindow {
+	if x != nil {
+		return x.Windows
+	}
+	return nil
+}
+
+// StreamPartition is the progress in one followed file or Kafka partition.
+type StreamPartition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The file, or the topic and partition.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The input that is not processed yet: bytes of a file, or messages.
+	Backlog int64 `protobuf:"varint,2,opt,name=backlog,proto3" json:"backlog,omitempty"`
+	// The latest event time; absent if unknown.
+	EventTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=event_time,json=eventTime,proto3" json:"event_time,omitempty"`
+	// It has no new records, and doesn't hold the watermark back.
+	Idle          bool `protobuf:"varint,4,opt,name=idle,proto3" json:"idle,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamPartition) Reset() {
+	*x = StreamPartition{}
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamPartition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamPartition) ProtoMessage() {}
+
+func (x *StreamPartition) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamPartition.ProtoReflect.Descriptor instead.
+func (*StreamPartition) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *StreamPartition) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *StreamPartition) GetBacklog() int64 {
+	if x != nil {
+		return x.Backlog
+	}
+	return 0
+}
+
+func (x *StreamPartition) GetEventTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.EventTime
+	}
+	return nil
+}
+
+func (x *StreamPartition) GetIdle() bool {
+	if x != nil {
+		return x.Idle
+	}
+	return false
+}
+
+// ClosedWindow is one close of windows.
+type ClosedWindow struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The event time before which windows were closed.
+	Until *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=until,proto3" json:"until,omitempty"`
+	// The time of the close.
+	Closed *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=closed,proto3" json:"closed,omitempty"`
+	// The rows that were written.
+	Rows          int64 `protobuf:"varint,3,opt,name=rows,proto3" json:"rows,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClosedWindow) Reset() {
+	*x = ClosedWindow{}
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClosedWindow) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClosedWindow) ProtoMessage() {}
+
+func (x *ClosedWindow) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClosedWindow.ProtoReflect.Descriptor instead.
+func (*ClosedWindow) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ClosedWindow) GetUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Until
+	}
+	return nil
+}
+
+func (x *ClosedWindow) GetClosed() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Closed
+	}
+	return nil
+}
+
+func (x *ClosedWindow) GetRows() int64 {
+	if x != nil {
+		return x.Rows
+	}
+	return 0
+}
+
 // Outcome is the report of one attempt. The coordinator accepts it if its range is still needed,
 // even if an earlier leader granted the lease.
 type Outcome struct {
@@ -1138,14 +1448,22 @@ type Outcome struct {
 	// In a batch of calls: the part of `elapsed` before the first record was read.
 	Seeking *durationpb.Duration `protobuf:"bytes,17,opt,name=seeking,proto3" json:"seeking,omitempty"`
 	// In a batch of calls: the part of `elapsed` in which a process started and loaded its code.
-	Loading       *durationpb.Duration `protobuf:"bytes,18,opt,name=loading,proto3" json:"loading,omitempty"`
+	Loading *durationpb.Duration `protobuf:"bytes,18,opt,name=loading,proto3" json:"loading,omitempty"`
+	// The time of each of the stage's steps, without waits for the others.
+	StepTimes []*durationpb.Duration `protobuf:"bytes,19,rep,name=step_times,json=stepTimes,proto3" json:"step_times,omitempty"`
+	// The part of `elapsed` in which calls waited for the job's rate.
+	RateWait *durationpb.Duration `protobuf:"bytes,20,opt,name=rate_wait,json=rateWait,proto3" json:"rate_wait,omitempty"`
+	// The part of `elapsed` that failed calls and their pauses took.
+	RetryTime *durationpb.Duration `protobuf:"bytes,21,opt,name=retry_time,json=retryTime,proto3" json:"retry_time,omitempty"`
+	// The latest error of a call that was repeated; at most 400 bytes.
+	RetriedError  string `protobuf:"bytes,22,opt,name=retried_error,json=retriedError,proto3" json:"retried_error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Outcome) Reset() {
 	*x = Outcome{}
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1157,7 +1475,7 @@ func (x *Outcome) String() string {
 func (*Outcome) ProtoMessage() {}
 
 func (x *Outcome) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1170,7 +1488,7 @@ func (x *Outcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcome.ProtoReflect.Descriptor instead.
 func (*Outcome) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Outcome) GetFence() *Fence {
@@ -1285,6 +1603,34 @@ func (x *Outcome) GetLoading() *durationpb.Duration {
 	return nil
 }
 
+func (x *Outcome) GetStepTimes() []*durationpb.Duration {
+	if x != nil {
+		return x.StepTimes
+	}
+	return nil
+}
+
+func (x *Outcome) GetRateWait() *durationpb.Duration {
+	if x != nil {
+		return x.RateWait
+	}
+	return nil
+}
+
+func (x *Outcome) GetRetryTime() *durationpb.Duration {
+	if x != nil {
+		return x.RetryTime
+	}
+	return nil
+}
+
+func (x *Outcome) GetRetriedError() string {
+	if x != nil {
+		return x.RetriedError
+	}
+	return ""
+}
+
 // Stop says where a batch of calls ended, because its time was over or a call failed. The output
 // and the counters cover only the positions before `at`. Later positions are leased again.
 type Stop struct {
@@ -1301,7 +1647,7 @@ type Stop struct {
 
 func (x *Stop) Reset() {
 	*x = Stop{}
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1659,7 @@ func (x *Stop) String() string {
 func (*Stop) ProtoMessage() {}
 
 func (x *Stop) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1672,7 @@ func (x *Stop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stop.ProtoReflect.Descriptor instead.
 func (*Stop) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Stop) GetAt() int64 {
@@ -1377,7 +1723,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1389,7 +1735,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1402,7 +1748,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Failure) GetMessage() string {
@@ -1475,7 +1821,7 @@ type PythonCall struct {
 
 func (x *PythonCall) Reset() {
 	*x = PythonCall{}
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1487,7 +1833,7 @@ func (x *PythonCall) String() string {
 func (*PythonCall) ProtoMessage() {}
 
 func (x *PythonCall) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1500,7 +1846,7 @@ func (x *PythonCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonCall.ProtoReflect.Descriptor instead.
 func (*PythonCall) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PythonCall) GetFunction() string {
@@ -1541,7 +1887,7 @@ type Widening struct {
 
 func (x *Widening) Reset() {
 	*x = Widening{}
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1899,7 @@ func (x *Widening) String() string {
 func (*Widening) ProtoMessage() {}
 
 func (x *Widening) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1912,7 @@ func (x *Widening) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Widening.ProtoReflect.Descriptor instead.
 func (*Widening) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Widening) GetColumn() string {
@@ -1635,7 +1981,7 @@ type BadRecord struct {
 
 func (x *BadRecord) Reset() {
 	*x = BadRecord{}
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1647,7 +1993,7 @@ func (x *BadRecord) String() string {
 func (*BadRecord) ProtoMessage() {}
 
 func (x *BadRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1660,7 +2006,7 @@ func (x *BadRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadRecord.ProtoReflect.Descriptor instead.
 func (*BadRecord) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BadRecord) GetFile() string {
@@ -1723,7 +2069,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1735,7 +2081,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1748,7 +2094,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeadLetter) GetFile() string {
@@ -1875,7 +2221,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +2233,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +2246,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Counters) GetRecordsIn() int64 {
@@ -1986,7 +2332,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1998,7 +2344,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2011,7 +2357,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Output) GetKind() OutputKind {
@@ -2101,7 +2447,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2113,7 +2459,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2126,7 +2472,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -2252,7 +2598,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2264,7 +2610,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2277,7 +2623,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -2403,7 +2749,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2415,7 +2761,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2428,7 +2774,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2559,7 +2905,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2571,7 +2917,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2584,7 +2930,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2669,7 +3015,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2681,7 +3027,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_v1_session_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2694,7 +3040,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2876,7 +3222,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_v1_session_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2888,7 +3234,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_v1_session_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2901,7 +3247,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2928,7 +3274,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_v1_session_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2940,7 +3286,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_v1_session_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2953,7 +3299,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2998,7 +3344,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_v1_session_proto_msgTypes[26]
+	mi := &file_millrace_v1_session_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3010,7 +3356,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[26]
+	mi := &file_millrace_v1_session_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3023,7 +3369,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -3055,7 +3401,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_v1_session_proto_msgTypes[27]
+	mi := &file_millrace_v1_session_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3067,7 +3413,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[27]
+	mi := &file_millrace_v1_session_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3080,7 +3426,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -3108,7 +3454,7 @@ var File_millrace_v1_session_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x19millrace/v1/session.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\"\xcd\x02\n" +
+	"\x19millrace/v1/session.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\"\xcd\x02\n" +
 	"\x0eSessionRequest\x12+\n" +
 	"\x06attach\x18\x01 \x01(\v2\x13.millrace.v1.AttachR\x06attach\x12+\n" +
 	"\x06credit\x18\x02 \x01(\v2\x13.millrace.v1.CreditR\x06credit\x120\n" +
@@ -3179,17 +3525,53 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	" \x01(\x04R\x04gpus\"Q\n" +
 	"\x06Credit\x12\x16\n" +
 	"\x06leases\x18\x01 \x01(\rR\x06leases\x12/\n" +
-	"\x05ahead\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05ahead\"Z\n" +
+	"\x05ahead\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05ahead\"\xa5\x01\n" +
 	"\tHeartbeat\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x121\n" +
-	"\bprogress\x18\x02 \x03(\v2\x15.millrace.v1.ProgressR\bprogress\"\x9d\x01\n" +
+	"\bprogress\x18\x02 \x03(\v2\x15.millrace.v1.ProgressR\bprogress\x12\x1d\n" +
+	"\n" +
+	"used_cores\x18\x03 \x01(\x02R\tusedCores\x12*\n" +
+	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\"\xef\x01\n" +
 	"\bProgress\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x16\n" +
 	"\x06status\x18\x04 \x01(\tR\x06status\x12\x1f\n" +
 	"\vslow_record\x18\x05 \x01(\tR\n" +
-	"slowRecord\"\xab\x05\n" +
+	"slowRecord\x12\x1d\n" +
+	"\n" +
+	"share_done\x18\x06 \x01(\x02R\tshareDone\x121\n" +
+	"\x06stream\x18\a \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\"\xb7\x04\n" +
+	"\fStreamStatus\x12+\n" +
+	"\x03lag\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x121\n" +
+	"\x06target\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06target\x128\n" +
+	"\twatermark\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\twatermark\x12 \n" +
+	"\fheld_back_by\x18\x04 \x01(\tR\n" +
+	"heldBackBy\x12!\n" +
+	"\flate_records\x18\x05 \x01(\x03R\vlateRecords\x12:\n" +
+	"\n" +
+	"checkpoint\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"checkpoint\x12#\n" +
+	"\repoch_records\x18\a \x01(\x02R\fepochRecords\x128\n" +
+	"\n" +
+	"epoch_time\x18\b \x01(\v2\x19.google.protobuf.DurationR\tepochTime\x12:\n" +
+	"\vepoch_delay\x18\t \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"epochDelay\x12<\n" +
+	"\n" +
+	"partitions\x18\n" +
+	" \x03(\v2\x1c.millrace.v1.StreamPartitionR\n" +
+	"partitions\x123\n" +
+	"\awindows\x18\v \x03(\v2\x19.millrace.v1.ClosedWindowR\awindows\"\x8e\x01\n" +
+	"\x0fStreamPartition\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\abacklog\x18\x02 \x01(\x03R\abacklog\x129\n" +
+	"\n" +
+	"event_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\teventTime\x12\x12\n" +
+	"\x04idle\x18\x04 \x01(\bR\x04idle\"\x88\x01\n" +
+	"\fClosedWindow\x120\n" +
+	"\x05until\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\x122\n" +
+	"\x06closed\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06closed\x12\x12\n" +
+	"\x04rows\x18\x03 \x01(\x03R\x04rows\"\xfc\x06\n" +
 	"\aOutcome\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3207,7 +3589,13 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\x12%\n" +
 	"\x04stop\x18\x10 \x01(\v2\x11.millrace.v1.StopR\x04stop\x123\n" +
 	"\aseeking\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\aseeking\x123\n" +
-	"\aloading\x18\x12 \x01(\v2\x19.google.protobuf.DurationR\aloading\"c\n" +
+	"\aloading\x18\x12 \x01(\v2\x19.google.protobuf.DurationR\aloading\x128\n" +
+	"\n" +
+	"step_times\x18\x13 \x03(\v2\x19.google.protobuf.DurationR\tstepTimes\x126\n" +
+	"\trate_wait\x18\x14 \x01(\v2\x19.google.protobuf.DurationR\brateWait\x128\n" +
+	"\n" +
+	"retry_time\x18\x15 \x01(\v2\x19.google.protobuf.DurationR\tretryTime\x12#\n" +
+	"\rretried_error\x18\x16 \x01(\tR\fretriedError\"c\n" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
@@ -3417,127 +3805,146 @@ func file_millrace_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_millrace_v1_session_proto_goTypes = []any{
-	(OutcomeClass)(0),           // 0: millrace.v1.OutcomeClass
-	(LeaseKind)(0),              // 1: millrace.v1.LeaseKind
-	(*SessionRequest)(nil),      // 2: millrace.v1.SessionRequest
-	(*Permits)(nil),             // 3: millrace.v1.Permits
-	(*Attach)(nil),              // 4: millrace.v1.Attach
-	(*Crash)(nil),               // 5: millrace.v1.Crash
-	(*Fence)(nil),               // 6: millrace.v1.Fence
-	(*Range)(nil),               // 7: millrace.v1.Range
-	(*HeldLease)(nil),           // 8: millrace.v1.HeldLease
-	(*Credit)(nil),              // 9: millrace.v1.Credit
-	(*Heartbeat)(nil),           // 10: millrace.v1.Heartbeat
-	(*Progress)(nil),            // 11: millrace.v1.Progress
-	(*Outcome)(nil),             // 12: millrace.v1.Outcome
-	(*Stop)(nil),                // 13: millrace.v1.Stop
-	(*Failure)(nil),             // 14: millrace.v1.Failure
-	(*PythonCall)(nil),          // 15: millrace.v1.PythonCall
-	(*Widening)(nil),            // 16: millrace.v1.Widening
-	(*BadRecord)(nil),           // 17: millrace.v1.BadRecord
-	(*DeadLetter)(nil),          // 18: millrace.v1.DeadLetter
-	(*Counters)(nil),            // 19: millrace.v1.Counters
-	(*Output)(nil),              // 20: millrace.v1.Output
-	(*SessionResponse)(nil),     // 21: millrace.v1.SessionResponse
-	(*Attached)(nil),            // 22: millrace.v1.Attached
-	(*JobContext)(nil),          // 23: millrace.v1.JobContext
-	(*Overflow)(nil),            // 24: millrace.v1.Overflow
-	(*Lease)(nil),               // 25: millrace.v1.Lease
-	(*Outputs)(nil),             // 26: millrace.v1.Outputs
-	(*Split)(nil),               // 27: millrace.v1.Split
-	(*OutcomeAck)(nil),          // 28: millrace.v1.OutcomeAck
-	(*Revoke)(nil),              // 29: millrace.v1.Revoke
-	nil,                         // 30: millrace.v1.Attach.LabelsEntry
-	nil,                         // 31: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil), // 32: google.protobuf.Duration
-	(*Plan)(nil),                // 33: millrace.v1.Plan
-	(OutputKind)(0),             // 34: millrace.v1.OutputKind
-	(*JobSpec)(nil),             // 35: millrace.v1.JobSpec
-	(*StagePlan)(nil),           // 36: millrace.v1.StagePlan
-	(*Upload)(nil),              // 37: millrace.v1.Upload
-	(*FileList)(nil),            // 38: millrace.v1.FileList
-	(*Fragment)(nil),            // 39: millrace.v1.Fragment
+	(OutcomeClass)(0),             // 0: millrace.v1.OutcomeClass
+	(LeaseKind)(0),                // 1: millrace.v1.LeaseKind
+	(*SessionRequest)(nil),        // 2: millrace.v1.SessionRequest
+	(*Permits)(nil),               // 3: millrace.v1.Permits
+	(*Attach)(nil),                // 4: millrace.v1.Attach
+	(*Crash)(nil),                 // 5: millrace.v1.Crash
+	(*Fence)(nil),                 // 6: millrace.v1.Fence
+	(*Range)(nil),                 // 7: millrace.v1.Range
+	(*HeldLease)(nil),             // 8: millrace.v1.HeldLease
+	(*Credit)(nil),                // 9: millrace.v1.Credit
+	(*Heartbeat)(nil),             // 10: millrace.v1.Heartbeat
+	(*Progress)(nil),              // 11: millrace.v1.Progress
+	(*StreamStatus)(nil),          // 12: millrace.v1.StreamStatus
+	(*StreamPartition)(nil),       // 13: millrace.v1.StreamPartition
+	(*ClosedWindow)(nil),          // 14: millrace.v1.ClosedWindow
+	(*Outcome)(nil),               // 15: millrace.v1.Outcome
+	(*Stop)(nil),                  // 16: millrace.v1.Stop
+	(*Failure)(nil),               // 17: millrace.v1.Failure
+	(*PythonCall)(nil),            // 18: millrace.v1.PythonCall
+	(*Widening)(nil),              // 19: millrace.v1.Widening
+	(*BadRecord)(nil),             // 20: millrace.v1.BadRecord
+	(*DeadLetter)(nil),            // 21: millrace.v1.DeadLetter
+	(*Counters)(nil),              // 22: millrace.v1.Counters
+	(*Output)(nil),                // 23: millrace.v1.Output
+	(*SessionResponse)(nil),       // 24: millrace.v1.SessionResponse
+	(*Attached)(nil),              // 25: millrace.v1.Attached
+	(*JobContext)(nil),            // 26: millrace.v1.JobContext
+	(*Overflow)(nil),              // 27: millrace.v1.Overflow
+	(*Lease)(nil),                 // 28: millrace.v1.Lease
+	(*Outputs)(nil),               // 29: millrace.v1.Outputs
+	(*Split)(nil),                 // 30: millrace.v1.Split
+	(*OutcomeAck)(nil),            // 31: millrace.v1.OutcomeAck
+	(*Revoke)(nil),                // 32: millrace.v1.Revoke
+	nil,                           // 33: millrace.v1.Attach.LabelsEntry
+	nil,                           // 34: millrace.v1.Counters.CustomEntry
+	(*durationpb.Duration)(nil),   // 35: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 36: google.protobuf.Timestamp
+	(*Plan)(nil),                  // 37: millrace.v1.Plan
+	(OutputKind)(0),               // 38: millrace.v1.OutputKind
+	(*JobSpec)(nil),               // 39: millrace.v1.JobSpec
+	(*StagePlan)(nil),             // 40: millrace.v1.StagePlan
+	(*Upload)(nil),                // 41: millrace.v1.Upload
+	(*FileList)(nil),              // 42: millrace.v1.FileList
+	(*Fragment)(nil),              // 43: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
 	4,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
 	9,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
-	12, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
+	15, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
 	10, // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
 	3,  // 4: millrace.v1.SessionRequest.permits:type_name -> millrace.v1.Permits
-	30, // 5: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
+	33, // 5: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
 	8,  // 6: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
-	12, // 7: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
+	15, // 7: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
 	5,  // 8: millrace.v1.Attach.crash:type_name -> millrace.v1.Crash
-	32, // 9: millrace.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	35, // 9: millrace.v1.Attach.time_left:type_name -> google.protobuf.Duration
 	6,  // 10: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
 	1,  // 11: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
 	7,  // 12: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	32, // 13: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	35, // 13: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	11, // 14: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
 	6,  // 15: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
-	6,  // 16: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
-	1,  // 17: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 18: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
-	0,  // 19: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	20, // 20: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
-	19, // 21: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	14, // 22: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	32, // 23: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	33, // 24: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
-	20, // 25: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
-	13, // 26: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
-	32, // 27: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	32, // 28: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	14, // 29: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
-	17, // 30: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	16, // 31: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	15, // 32: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
-	14, // 33: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	7,  // 34: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	31, // 35: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	34, // 36: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
-	22, // 37: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
-	23, // 38: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	25, // 39: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	28, // 40: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	29, // 41: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	32, // 42: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	3,  // 43: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
-	7,  // 44: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	32, // 45: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	32, // 46: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	6,  // 47: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
-	6,  // 48: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	35, // 49: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	36, // 50: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	33, // 51: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	37, // 52: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	16, // 53: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	38, // 54: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
-	24, // 55: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
-	6,  // 56: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 57: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 58: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	27, // 59: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	20, // 60: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	32, // 61: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	14, // 62: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	26, // 63: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
-	24, // 64: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
-	32, // 65: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	20, // 66: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
-	39, // 67: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	6,  // 68: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	6,  // 69: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 70: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	21, // 71: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	71, // [71:72] is the sub-list for method output_type
-	70, // [70:71] is the sub-list for method input_type
-	70, // [70:70] is the sub-list for extension type_name
-	70, // [70:70] is the sub-list for extension extendee
-	0,  // [0:70] is the sub-list for field type_name
+	12, // 16: millrace.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	35, // 17: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
+	35, // 18: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
+	36, // 19: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
+	36, // 20: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
+	35, // 21: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
+	35, // 22: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
+	13, // 23: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
+	14, // 24: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
+	36, // 25: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
+	36, // 26: millrace.v1.ClosedWindow.until:type_name -> google.protobuf.Timestamp
+	36, // 27: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
+	6,  // 28: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
+	1,  // 29: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 30: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
+	0,  // 31: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	23, // 32: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
+	22, // 33: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	17, // 34: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	35, // 35: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	37, // 36: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	23, // 37: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
+	16, // 38: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
+	35, // 39: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	35, // 40: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	35, // 41: millrace.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	35, // 42: millrace.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	35, // 43: millrace.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	17, // 44: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
+	20, // 45: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	19, // 46: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	18, // 47: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
+	17, // 48: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	7,  // 49: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	34, // 50: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	38, // 51: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	25, // 52: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
+	26, // 53: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
+	28, // 54: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	31, // 55: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	32, // 56: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	35, // 57: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	3,  // 58: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
+	7,  // 59: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	35, // 60: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	35, // 61: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	6,  // 62: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
+	6,  // 63: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
+	39, // 64: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	40, // 65: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	37, // 66: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	41, // 67: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	19, // 68: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	42, // 69: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	27, // 70: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
+	6,  // 71: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 72: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	7,  // 73: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	30, // 74: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	23, // 75: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	35, // 76: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	17, // 77: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	29, // 78: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	27, // 79: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
+	35, // 80: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	23, // 81: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	43, // 82: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	6,  // 83: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	6,  // 84: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 85: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	24, // 86: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	86, // [86:87] is the sub-list for method output_type
+	85, // [85:86] is the sub-list for method input_type
+	85, // [85:85] is the sub-list for extension type_name
+	85, // [85:85] is the sub-list for extension extendee
+	0,  // [0:85] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }
@@ -3547,7 +3954,7 @@ func file_millrace_v1_session_proto_init() {
 	}
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_init()
-	file_millrace_v1_session_proto_msgTypes[16].OneofWrappers = []any{
+	file_millrace_v1_session_proto_msgTypes[19].OneofWrappers = []any{
 		(*DeadLetter_Record)(nil),
 		(*DeadLetter_BinaryRecord)(nil),
 	}
@@ -3557,7 +3964,7 @@ func file_millrace_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_session_proto_rawDesc), len(file_millrace_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   30,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,0 +1,91 @@
+// Package page draws the web pages: data in, HTML out. It decides the layout, the wording and the
+// pictures, and bounds the size of a page. Package web fetches the data and checks who may see it.
+package page
+
+import (
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Rows is the number of jobs in one page of a list.
+const Rows = 50
+
+// Frame is the data that all views share.
+type Frame struct {
+	// Root is the path of the home page, with a final slash. The other views are below it: jobs/ID,
+	// cluster and bad. Forms post to jobs/ID/ACTION and workers/NAME/ACTION.
+	Root string
+	// Token is sent as the field "token" with each action. Without it, the page has no buttons.
+	Token string
+	// Saved marks a report, which has no links, forms or script.
+	Saved bool
+	// Notice is a message above the view, such as the error of an action.
+	Notice   string
+	Overview *pb.Overview   // nil if the coordinator didn't answer
+	Zone     *time.Location // for times of day; nil means UTC
+}
+
+// View is the content of a page: a Home, Job, Cluster, BadRecords or Problem.
+type View interface {
+	// names returns the name of the view's template, and the page's title.
+	names() (template, title string)
+}
+
+// Filter selects the rows of a list. In an address, its fields are q, state and skip.
+type Filter struct {
+	Search string
+	State  string // the short name of a job's or a worker's state
+	Skip   int
+}
+
+// Home lists the jobs.
+type Home struct {
+	Filter Filter
+	Active *pb.ListJobsResponse // the jobs that have not ended and match Filter.Search
+	Ended  *pb.ListJobsResponse // at most Rows ended jobs that match Filter
+}
+
+// Job shows one job or stream.
+type Job struct {
+	Detail  *pb.JobDetail
+	Result  *Result          // nil if there is nothing to say
+	Output  []*pb.LogEntry   // oldest first; the page shows the end
+	Letters []*pb.DeadLetter // the first bad records; the page shows 20
+}
+
+// Result is the start of a job's result. The page shows at most 100 rows, and shortens long values.
+type Result struct {
+	Columns []string // empty for lines of text, which have one value in each row
+	Rows    [][]string
+	More    bool   // the result has further rows
+	Note    string // one sentence, such as why there are no rows
+}
+
+// Cluster shows the workers.
+type Cluster struct {
+	Filter  Filter
+	Workers *pb.WorkerList
+}
+
+// BadRecords shows the errors of the jobs that have set records aside.
+type BadRecords struct {
+	Filter   Filter
+	Jobs     []*pb.JobDetail // at most BadJobs; only the fields job, errors and changeable are used
+	Matching int             // the number of all such jobs
+}
+
+// BadJobs is the number of jobs in one page of BadRecords.
+const BadJobs = 10
+
+// Problem replaces a view that can't be shown.
+type Problem struct {
+	Title, Text string
+	AskForKey   bool // show a form that sends the field "key" to "/"
+}
+
+func (Home) names() (string, string)       { return "home", "Jobs" }
+func (Cluster) names() (string, string)    { return "cluster", "Cluster" }
+func (BadRecords) names() (string, string) { return "bad", "Bad records" }
+func (p Problem) names() (string, string)  { return "problem", p.Title }
+func (j Job) names() (string, string)      { return "job", j.Detail.GetJob().GetTitle() }

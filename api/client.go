@@ -46,6 +46,9 @@ func (c *Client) Close() error {
 // AllowStale returns a client for polling, which shares c's connections. The leader answers its
 // Get, List, Find, Explain, Running, Workers and Fleet from memory, without a write to the store.
 // Around a failover, an answer may be outdated, or show a change that is then lost.
+//
+// Its reads of results, logs and dead letters write nothing either. So they don't delay a job's
+// expiry, and don't use up a result that can be read once.
 func (c *Client) AllowStale() *Client {
 	polling := *c
 	polling.stale = true
@@ -70,6 +73,16 @@ func (c *Client) Find(ctx context.Context, filter *pb.ListJobsRequest) ([]*pb.Jo
 	proto.Merge(request, filter)
 	response, err := c.jobs.ListJobs(ctx, request)
 	return response.GetJobs(), clientError(err)
+}
+
+// MaxQuestions limits each list in an InspectRequest.
+const MaxQuestions = 16
+
+// Inspect returns an overview of the cluster, and the jobs and workers that the request asks for.
+// The leader answers from memory, as for AllowStale.
+func (c *Client) Inspect(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
+	response, err := pb.NewInspectServiceClient(c.conn).Inspect(ctx, request)
+	return response, clientError(err)
 }
 
 // Cancel cancels a job. The reason is shown to users.

@@ -91,7 +91,7 @@ func (r *Result) receive() error {
 
 func (r *Result) next() (message *pb.ReadResultResponse, err error) {
 	if r.stream == nil {
-		request := &pb.ReadResultRequest{Id: r.id, SkipOutputs: r.outputs}
+		request := &pb.ReadResultRequest{Id: r.id, SkipOutputs: r.outputs, AllowStale: r.client.stale}
 		if r.repeatsStart {
 			request.SkipOutputs--
 		}

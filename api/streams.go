@@ -74,7 +74,7 @@ func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb
 	return func(yield func(*pb.LogPage, error) bool) {
 		seen := map[string]bool{}
 		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadLogsClient, error) {
-			return c.jobs.ReadLogs(ctx, &pb.ReadLogsRequest{Id: id, Follow: follow})
+			return c.jobs.ReadLogs(ctx, &pb.ReadLogsRequest{Id: id, Follow: follow, AllowStale: c.stale})
 		}, func(m *pb.ReadLogsResponse) bool {
 			repeated := seen[m.GetName()]
 			seen[m.GetName()] = true
@@ -92,12 +92,12 @@ func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb
 func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadLetter, error] {
 	return func(yield func(*pb.DeadLetter, error) bool) {
 		received, delivered := 0, 0 // letters of the current stream, and letters that the caller has
-		request := &pb.ReadDeadLettersRequest{Id: id}
+		request := &pb.ReadDeadLettersRequest{Id: id, AllowStale: c.stale}
 		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadDeadLettersClient, error) {
 			received = 0
 			return c.jobs.ReadDeadLetters(ctx, request)
 		}, func(m *pb.ReadDeadLettersResponse) bool {
-			request = &pb.ReadDeadLettersRequest{Id: id, Version: &m.Version}
+			request = &pb.ReadDeadLettersRequest{Id: id, Version: &m.Version, AllowStale: c.stale}
 			for _, letter := range m.GetLetters() {
 				if received++; received > delivered && !yield(letter, nil) {
 					return false

@@ -142,6 +142,9 @@ type (
 		Sequence uint64
 		// Progress has an entry for each running lease.
 		Progress []*pb.Progress
+		// UsedCores and UsedMemory, in bytes, include the worker's programs.
+		UsedCores  float32
+		UsedMemory int64
 	}
 	// CreditGranted: a worker can take more leases. A lease that has to wait for a slot there must
 	// be shorter than Ahead.

@@ -55,6 +55,7 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		l.addRunning(&v, j.work, at)
 		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
 		k := j.work
+		v.Stats.Stream = k.stream
 		if len(k.excluded) > 0 {
 			v.Unable = append(v.Unable, l.unfit(&task{work: k})...)
 		}

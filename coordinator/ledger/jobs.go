@@ -84,6 +84,8 @@ type work struct {
 	recent        [2]success // of two different workers, the latest first
 	status        string     // of a stream, as last reported by any of its leases
 
+	stream *pb.StreamStatus // see noteStream
+
 	takesAtLeast time.Duration // the longest of its tasks
 	worked       time.Duration // the time of the batches that finished under this leader
 	permits      int           // the calls that this leader has permitted

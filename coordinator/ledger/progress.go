@@ -72,6 +72,18 @@ func (l *Ledger) positionsRead(x *lease) float64 {
 	return 0
 }
 
+// noteStream keeps a stream's report, which may be nil. It adds what only the earlier leases knew.
+func (k *work) noteStream(s *pb.StreamStatus) {
+	if s == nil || !k.isSerial() {
+		return
+	}
+	s.LateRecords += k.durable.Sum.GetCustom()["late"]
+	if s.Checkpoint == nil {
+		s.Checkpoint = k.stream.GetCheckpoint()
+	}
+	k.stream = s
+}
+
 // isSlow reports whether a lease of the user's code takes unusually long.
 func (x *lease) isSlow(at plan.Time) bool {
 	k, limit := x.task.work, slowFirstAfter

@@ -284,9 +284,11 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	}
 	w.Renewed = l.now
 	l.fleet.Hear(w, l.now)
+	w.UsedCores, w.UsedMemory = e.UsedCores, e.UsedMemory
 	l.order(Renewed{e.Worker, e.Session, e.Sequence})
 	for _, p := range e.Progress {
 		if x := l.leases[plan.FenceOf(p.Fence)]; x != nil && x.worker == w {
+			x.task.work.noteStream(p.Stream)
 			l.showProgress(x, p)
 			l.progress(x, p)
 		}

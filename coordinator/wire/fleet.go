@@ -31,6 +31,8 @@ func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 		Done:           v.Done,
 		Failed:         v.Failed,
 		Crashes:        v.Crash.Count,
+
+		UsedCores: v.UsedCores, UsedMemoryBytes: v.UsedMemory,
 	}
 }
 

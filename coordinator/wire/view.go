@@ -159,6 +159,7 @@ func stats(v why.Job) *pb.JobStats {
 		Elapsed:        durationpb.New(s.Elapsed),
 		Merges:         s.Merges,
 		Status:         s.Status,
+		Stream:         s.Stream,
 		Items:          &pb.Items{Unit: s.Items.Unit, Done: s.Items.Done, Total: s.Items.Total},
 		Slow:           Running(v.Plan, v.Slow),
 		Retrying:       api.Clip(s.Retrying, maxRetryingBytes),

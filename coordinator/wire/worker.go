@@ -69,9 +69,13 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) 
 			h.Progress[i] = &pb.Progress{
 				Fence: plan.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
 				Status: api.Clip(p.Status, api.MaxProgressBytes), SlowRecord: api.Clip(p.SlowRecord, api.MaxProgressBytes),
+				ShareDone: clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
 			}
 		}
-		events = append(events, ledger.Heartbeat{Worker: worker, Session: session, Sequence: h.Sequence, Progress: h.Progress})
+		events = append(events, ledger.Heartbeat{
+			Worker: worker, Session: session, Sequence: h.Sequence, Progress: h.Progress,
+			UsedCores: clipFloat(h.UsedCores, maxFigure), UsedMemory: max(h.UsedMemoryBytes, 0),
+		})
 	}
 	if r.GetDrain() {
 		events = append(events, ledger.WorkerDraining{Worker: worker, Session: session})
@@ -114,6 +118,9 @@ func checkOutcome(o *pb.Outcome) {
 	o.Seeking = clipDuration(o.Seeking, o.Elapsed.AsDuration()-o.Loading.AsDuration())
 	if o.Counters != nil {
 		clipCounters(o.Counters)
+	}
+	for i, took := range o.StepTimes {
+		o.StepTimes[i] = clipDuration(took, o.Elapsed.AsDuration())
 	}
 	if !plan.Succeeded(o.Class) || o.Kind != plan.KindPlan && o.Kind != plan.KindProcess {
 		o.Plan = nil

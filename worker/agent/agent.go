@@ -61,6 +61,7 @@ type Agent struct {
 	ending  []*ended      // ended jobs that are not cleaned up yet
 
 	totals   totals
+	usage    usage
 	busy     atomic.Int64 // slots that run an attempt
 	failures failureLog
 	private  privateStore

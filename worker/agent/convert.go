@@ -63,7 +63,8 @@ func (a *Agent) send(m session.Message) {
 
 // heartbeat sends a heartbeat.
 func (a *Agent) heartbeat(e session.SendHeartbeat) {
-	beat := &pb.Heartbeat{Sequence: e.Sequence}
+	beat := &pb.Heartbeat{Sequence: e.Sequence, UsedCores: a.usage.cores, UsedMemoryBytes: a.usage.memory}
+	a.measureUsage()
 	if e.Progress {
 		for _, r := range a.running {
 			beat.Progress = append(beat.Progress, r.live.Progress(r.lease.GetFence()))

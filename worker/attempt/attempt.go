@@ -326,11 +326,12 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 		from = r.reader(job, files)
 	}
 	links, last := b.tap.insert(stage.links)
-	a, in := b.describe(files, reads), input(from, lease, job, reads)
+	b.describe(files, reads)
+	in := input(from, lease, job, reads)
 	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
 		err = (&calling{batch: b, source: from}).run(ctx, &stage.futile, links, in, last)
 	} else {
-		err = run(ctx, a, links, in, last)
+		err = b.runSteps(ctx, links, in, last)
 	}
 	if err = cmp.Or(b.wider.failure(), err); err != nil || b.stoppedAtStart() {
 		out.Abandon()

@@ -36,8 +36,8 @@ type batch struct {
 	tempErr  error
 }
 
-// describe returns the steps' view of the attempt.
-func (b *batch) describe(files *uploads.Files, reads []processor.Read) *processor.Attempt {
+// describe sets the steps' view of the attempt.
+func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 	r, lease, job, live := b.runner, b.lease, b.job, b.live
 	cut := job.GetStage().GetCut()
 	slots := min(max(int(lease.GetSlots()), 1), r.Slots)
@@ -53,11 +53,13 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) *processo
 		Last:   func() { b.outcome.Last = true },
 		Replan: func(stages []*pb.StagePlan) { b.outcome.Plan = &pb.Plan{Stages: stages} },
 	}
+	if cut.GetSerial() {
+		b.attempt.Stream = live.setStream
+	}
 	b.attempt.LeasedGPUs = needs.Devices(lease.GetGpus())
 	if r.Permit != nil && job.GetSpec().GetLimits().GetRate() != "" {
 		b.attempt.Permit = func(ctx context.Context) error { return r.Permit(ctx, job.GetJob()) }
 	}
-	return &b.attempt
 }
 
 func (b *batch) skip(bad *processor.BadRecord) error {

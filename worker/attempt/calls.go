@@ -44,7 +44,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	if c.attempt.Calls = calls.Later(); rules.MayStop {
 		links = c.stoppable(links, int(planned.GetStep()), calls)
 	}
-	if err := run(ctx, &c.attempt, links, in, out); err != nil {
+	if err := c.runSteps(ctx, links, in, out); err != nil {
 		return err
 	}
 	report := calls.Report()

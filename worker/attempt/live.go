@@ -21,6 +21,7 @@ type Live struct {
 
 	mu     sync.Mutex
 	status string
+	stream *pb.StreamStatus
 	custom map[string]int64
 	bad    []*pb.BadRecord
 	nbad   int64
@@ -33,7 +34,7 @@ func (l *Live) Progress(fence *pb.Fence) *pb.Progress {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	slow := api.Clip(l.calls.Load().Report().SlowRecord, api.MaxProgressBytes)
-	return &pb.Progress{Fence: fence, Records: l.records.Load(), Bytes: l.bytes.Load(), Status: l.status, SlowRecord: slow}
+	return &pb.Progress{Fence: fence, Records: l.records.Load(), Bytes: l.bytes.Load(), Status: l.status, SlowRecord: slow, Stream: l.stream}
 }
 
 func (l *Live) read(records, bytes int64) {
@@ -51,6 +52,12 @@ func (l *Live) setStatus(text string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.status = api.Clip(text, api.MaxProgressBytes)
+}
+
+func (l *Live) setStream(status *pb.StreamStatus) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.stream = status
 }
 
 // count adds to a counter; counters beyond the limit are dropped.

@@ -6,15 +6,18 @@ import (
 	"time"
 
 	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/protobuf/types/known/durationpb"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
-// run runs the steps of a stage. In a traced lease, reading and processing get overlapping spans.
-// The read span ends at the last read.
-func run(ctx context.Context, a *processor.Attempt, links []chain.Link, in processor.Input, out processor.Output) error {
+// runSteps runs the steps of a stage, and adds their times to the outcome. In a traced lease, reading and
+// processing get overlapping spans. The read span ends at the last read.
+func (b *batch) runSteps(ctx context.Context, links []chain.Link, in processor.Input, out processor.Output) error {
+	a := &b.attempt
 	if _, reading := telemetry.StartChildSpan(ctx, "read"); reading.IsRecording() {
 		var last atomic.Pointer[time.Time]
 		last.Store(new(time.Now()))
@@ -27,5 +30,11 @@ func run(ctx context.Context, a *processor.Attempt, links []chain.Link, in proce
 	}
 	ctx, span := telemetry.StartChildSpan(ctx, "process")
 	defer span.End()
-	return chain.Run(ctx, a, links, in, out)
+	times, err := chain.Timed(ctx, a, links, in, out)
+	if b.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS { // a merge has other steps
+		for _, took := range times {
+			b.outcome.StepTimes = append(b.outcome.StepTimes, durationpb.New(took))
+		}
+	}
+	return err
 }

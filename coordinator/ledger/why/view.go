@@ -72,6 +72,8 @@ type Stats struct {
 	Remaining plan.Duration
 	// Status is the status text of a serial stage's lease.
 	Status string
+	// Stream is the latest report of a stream, or nil.
+	Stream *pb.StreamStatus
 	// Items is the progress in the user's units.
 	Items Items
 	// Retrying is the error of a batch that is being retried, if any.

@@ -36,6 +36,9 @@ type Worker struct {
 	Done, Failed          int64
 	// Speed is relative to the mean of the workers in the same stages.
 	Speed float64
+	// UsedCores and UsedMemory, in bytes, are from its last heartbeat.
+	UsedCores  float32
+	UsedMemory int64
 
 	opinion    pb.GossipOpinion
 	doubt      doubt

@@ -229,6 +229,8 @@ type Attempt struct {
 	Read func(records, bytes int64)
 	// Status sets a short description of the step's current activity.
 	Status func(text string)
+	// Stream reports the state of a stream, and keeps the message; may be nil.
+	Stream func(*pb.StreamStatus)
 	// Log appends whole lines to the job's log; may be nil.
 	Log func(text []byte)
 	// Count adds to a custom counter.

@@ -73,6 +73,7 @@ func (e *epoch) count() {
 	e.a.Read(e.records, e.bytes)
 	if e.late > 0 {
 		e.a.Count("late", e.late)
+		e.dropped += e.late
 	}
 }
 
@@ -445,11 +446,13 @@ func (l *lease) endBefore(start int64, idle bool) error {
 	if !found {
 		return nil
 	}
+	before := l.results.Count()
 	if !l.plan.GetChanges() || l.kept.pending {
 		if err := l.finalize(l.kept.windows(l.ctx, start)); err != nil {
 			return err
 		}
 	}
+	l.recent.addClose(l.Ended, l.results.Count()-before)
 	return l.kept.drop(l.ctx, start)
 }
 

@@ -53,6 +53,8 @@ type keeper struct {
 	age      time.Duration     // of the oldest record of the last epoch
 	waiting  streaming.Results // for the next checkpoint, if the sink gathers results
 
+	recent recent
+
 	marks   markEncoder
 	moved   sources.Positions // of the fragments that were read since the last end
 	missing map[string]int64  // see progress.Missing
@@ -139,13 +141,15 @@ type lease struct {
 	ctx     context.Context
 	a       *processor.Attempt
 	until   time.Time
+	started time.Time
+	dropped int64             // late records
 	results streaming.Results // not yet committed
 }
 
 // newLease returns a lease that ends soon after it has set a record aside, unless that would make
 // an extra file.
 func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.Duration) *lease {
-	l := &lease{keeper: k, ctx: ctx, a: new(*a), until: time.Now().Add(length)}
+	l := &lease{keeper: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
 	l.a.Skip = func(bad *processor.BadRecord) error {
 		if soon := time.Now().Add(asideWithin); !k.gathers() && soon.Before(l.until) {
 			l.until = soon
@@ -202,6 +206,7 @@ func (l *lease) follow() (ended bool, err error) {
 			l.measure(now)
 			l.statusAt = now
 			l.a.Status(l.status(size, since, now))
+			l.report(since, now)
 		}
 		due := since.Add(l.delay + l.pace.Interval())
 		ready := size > 0 && (ended && l.delay == 0 || size >= l.pace.Most() && !now.Before(since.Add(l.delay)) || !now.Before(due))
@@ -290,6 +295,7 @@ func (l *lease) nextEpoch(began time.Time) error {
 	e.count()
 	done, came := time.Now(), pieces[0].Came.Add(l.delay)
 	l.age, l.came = done.Sub(came), l.came+e.records
+	l.recent.addEpoch(e.records, began, done, l.age)
 	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: began.Sub(came), Took: done.Sub(began), Age: l.age})
 	return nil
 }

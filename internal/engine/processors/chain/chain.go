@@ -8,6 +8,8 @@ import (
 	"errors"
 	"io"
 	"runtime/debug"
+	"sync/atomic"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -57,14 +59,27 @@ func Close(links []Link) error {
 // Run runs the links concurrently: each reads the output of the one before. Of several errors it
 // returns the one nearest to the source, since the others follow from it.
 func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.Input, out processor.Output) error {
+	_, err := Timed(ctx, a, links, in, out)
+	return err
+}
+
+// Timed is Run, and also returns the time of each link, without its waits for its neighbours.
+func Timed(ctx context.Context, a *processor.Attempt, links []Link, in processor.Input, out processor.Output) ([]time.Duration, error) {
+	times := make([]time.Duration, len(links))
+	return times, run(ctx, a, links, in, out, times)
+}
+
+func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.Input, out processor.Output, times []time.Duration) error {
 	if len(links) == 1 {
+		defer func(start time.Time) { times[0] = time.Since(start) }(time.Now())
 		return Caught(func() error { return links[0].Step.Run(ctx, a, in, out) })
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	pipe := newPipe()
 	go func() {
-		pipe.err = Run(ctx, a, links[:1], in, pipe)
+		pipe.err = run(ctx, a, links[:1], in, pipe, times)
+		times[0] = pipe.writerWaits.deduct(times[0])
 		close(pipe.ended)
 	}()
 	rest, err := pipe.input(links[0].Format, in.MaxRecordBytes)
@@ -74,7 +89,9 @@ func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 		}
 		later := *a
 		later.Read = func(int64, int64) {} // only the first step's input counts
-		err = Run(ctx, &later, links[1:], rest, out)
+		pipe.readerWaits.Store(0)          // the next step starts only now
+		err = run(ctx, &later, links[1:], rest, out, times[1:])
+		times[1] = pipe.readerWaits.deduct(times[1])
 	}
 	if err != nil {
 		cancel(err)
@@ -124,7 +141,17 @@ type pipe struct {
 	err     error
 	stopped chan struct{} // closed when the reader has ended; writes then return quit
 	quit    error
+
+	writerWaits, readerWaits waits
 }
+
+// waits is the time that a step has waited for a neighbour, in nanoseconds.
+type waits struct{ atomic.Int64 }
+
+func (w *waits) addSince(start time.Time) { w.Add(int64(time.Since(start))) }
+
+// deduct returns a step's time without the waits. A program can wait for both neighbours at once.
+func (w *waits) deduct(from time.Duration) time.Duration { return max(from-time.Duration(w.Load()), 0) }
 
 func newPipe() *pipe {
 	return &pipe{items: make(chan item), taken: make(chan struct{}, 1), ended: make(chan struct{}), stopped: make(chan struct{})}
@@ -142,6 +169,7 @@ func (p *pipe) Write(data []byte) (int, error) {
 func (p *pipe) WriteRecords(batch arrow.RecordBatch) error { return p.hand(item{batch: batch}) }
 
 func (p *pipe) hand(i item) error {
+	defer p.writerWaits.addSince(time.Now())
 	select {
 	case p.items <- i:
 	case <-p.stopped:
@@ -160,6 +188,7 @@ func (p *pipe) receive() bool {
 	if len(p.current.bytes) > 0 || p.current.batch != nil {
 		return true
 	}
+	defer p.readerWaits.addSince(time.Now())
 	select {
 	case p.current = <-p.items:
 		return true

@@ -117,6 +117,7 @@ type Buffer struct {
 	bytes     int64
 	fragments map[string]time.Time // since when each has had nothing to read; zero if it has
 	heard     time.Time            // see Hear
+	unread    map[string]int64     // see setUnread
 	lost      Lost
 	listed    map[string]bool // the keys of the files that exist
 	forgotten []string        // fragments whose positions the source may drop
@@ -139,7 +140,7 @@ type fileIdentity struct {
 // NewBuffer returns an empty buffer.
 func NewBuffer() *Buffer {
 	return &Buffer{
-		Most: maxBuffer, fragments: map[string]time.Time{}, files: map[string]fileIdentity{},
+		Most: maxBuffer, fragments: map[string]time.Time{}, files: map[string]fileIdentity{}, unread: map[string]int64{},
 		news: make(chan struct{}, 1), room: make(chan struct{}, 1),
 	}
 }

@@ -33,5 +33,6 @@ func (b *Buffer) Forget(fragment string) {
 	defer b.lock.Unlock()
 	delete(b.fragments, fragment)
 	delete(b.files, fragment)
+	delete(b.unread, fragment)
 	b.forgotten = append(b.forgotten, fragment)
 }

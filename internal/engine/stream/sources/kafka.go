@@ -203,6 +203,7 @@ func (r *consumer) hear(ends kadm.ListedOffsets, asked time.Time) {
 		name := partition(end.Topic, end.Partition)
 		stored, _ := r.delivered.Load(name)
 		at, _ := stored.(int64) // 0 for a new partition
+		r.to.setUnread(name, end.Offset-at)
 		unread := at < end.Offset
 		if unread || outage {
 			r.to.Expect(name)

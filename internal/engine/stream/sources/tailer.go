@@ -278,6 +278,9 @@ func (t *tail) more(file *content) (chunk []byte, follows bool, err error) {
 	before := int64(len(t.before))
 	chunk, err = file.read(t.read-before, before+min(chunkBytes, max(size-t.read, 0)))
 	chunk, follows = bytes.CutPrefix(chunk, t.before)
+	if file.unpack == nil && len(chunk) > 0 {
+		t.to.setUnread(t.id, size-t.read-int64(len(chunk)))
+	}
 	return chunk, follows, err
 }
 

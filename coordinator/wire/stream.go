@@ -1,0 +1,55 @@
+package wire
+
+import (
+	"math"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// The limits of a worker's measurements.
+const (
+	maxStreamPartitions = 20
+	maxStreamWindows    = 10
+	maxFigure           = 1e12
+)
+
+// clipStream returns a copy of a stream's status that is within the limits. Nil stays nil.
+func clipStream(s *pb.StreamStatus) *pb.StreamStatus {
+	if s == nil {
+		return nil
+	}
+	clipped := &pb.StreamStatus{
+		Lag: clipDuration(s.Lag, math.MaxInt64), Target: clipDuration(s.Target, math.MaxInt64),
+		Watermark: validTime(s.Watermark), HeldBackBy: api.Clip(s.HeldBackBy, api.MaxProgressBytes),
+		LateRecords: min(max(s.LateRecords, 0), maxFigure), Checkpoint: validTime(s.Checkpoint), EpochRecords: clipFloat(s.EpochRecords, maxFigure),
+		EpochTime: clipDuration(s.EpochTime, math.MaxInt64), EpochDelay: clipDuration(s.EpochDelay, math.MaxInt64),
+	}
+	for _, p := range s.Partitions[:min(len(s.Partitions), maxStreamPartitions)] {
+		clipped.Partitions = append(clipped.Partitions, &pb.StreamPartition{
+			Name: api.Clip(p.Name, api.MaxProgressBytes), Backlog: max(p.Backlog, 0), EventTime: validTime(p.EventTime), Idle: p.Idle,
+		})
+	}
+	for _, w := range s.Windows[:min(len(s.Windows), maxStreamWindows)] {
+		clipped.Windows = append(clipped.Windows, &pb.ClosedWindow{Until: validTime(w.Until), Closed: validTime(w.Closed), Rows: max(w.Rows, 0)})
+	}
+	return clipped
+}
+
+// validTime returns a copy of a time, or nil if JSON can't express it. Event times come from the user's data.
+func validTime(t *timestamppb.Timestamp) *timestamppb.Timestamp {
+	if !t.IsValid() {
+		return nil
+	}
+	return timestamppb.New(t.AsTime())
+}
+
+// clipFloat keeps a number between 0 and a limit. NaN becomes 0.
+func clipFloat(x, most float32) float32 {
+	if x > 0 {
+		return min(x, most)
+	}
+	return 0
+}

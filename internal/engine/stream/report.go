@@ -1,0 +1,102 @@
+package stream
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+)
+
+// The limits of a StreamStatus.
+const (
+	reportedPartitions = 20
+	reportedWindows    = 10
+)
+
+// recent is a keeper's memory for its reports.
+type recent struct {
+	epochs    epochSums          // since the last report
+	lastStart time.Time          // of an epoch
+	windows   []*pb.ClosedWindow // oldest first
+}
+
+// epochSums describes consecutive epochs.
+type epochSums struct {
+	count, records int64
+	took, apart    time.Duration
+	age            time.Duration // of their oldest records, when the results were written
+}
+
+func (r *recent) addEpoch(records int64, began, done time.Time, age time.Duration) {
+	e := &r.epochs
+	e.count++
+	e.records += records
+	e.took += done.Sub(began)
+	e.apart += began.Sub(cmp.Or(r.lastStart, began))
+	e.age += age
+	r.lastStart = began
+}
+
+func (r *recent) addClose(until clock.Micros, rows int64) {
+	r.windows = append(r.windows, &pb.ClosedWindow{Until: timestampOf(until), Closed: timestamppb.Now(), Rows: rows})
+	r.windows = r.windows[max(len(r.windows)-reportedWindows, 0):]
+}
+
+// report tells the attempt the stream's state. Oldest is the arrival of the oldest waiting record, or zero.
+// The job's own delay is no lag.
+func (l *lease) report(oldest, now time.Time) {
+	if l.a.Stream == nil {
+		return
+	}
+	s := &pb.StreamStatus{
+		Target: durationpb.New(l.pace.Ceiling), LateRecords: l.dropped,
+		Partitions: l.partitions(), Windows: slices.Clone(l.recent.windows),
+	}
+	lag := max(now.Sub(cmp.Or(oldest, now))-l.delay, 0)
+	if e := l.recent.epochs; e.count > 0 {
+		n := time.Duration(e.count)
+		s.EpochRecords, s.EpochTime, s.EpochDelay = float32(e.records)/float32(e.count), durationpb.New(e.took/n), durationpb.New(e.apart/n)
+		lag = max(lag, e.age/n)
+	}
+	s.Lag, l.recent.epochs = durationpb.New(lag), epochSums{}
+	if l.a.Position > 0 && l.a.Number == 1 { // the lease directly follows a checkpoint
+		s.Checkpoint = timestamppb.New(l.started)
+	}
+	if l.plan.GetWindow() != nil {
+		fragment, _ := l.clock.Holds()
+		s.Watermark, s.HeldBackBy = timestampOf(max(l.clock.Mark, l.Ended)), l.nameOf(fragment)
+	}
+	l.a.Stream(s)
+}
+
+// partitions returns the fragment that holds the watermark, and then those with the largest backlog.
+func (k *keeper) partitions() (list []*pb.StreamPartition) {
+	holder, _ := k.clock.Holds()
+	heard, all := k.buffer.Heard(), k.buffer.Backlogs(holder, reportedPartitions)
+	for _, b := range all {
+		p := &pb.StreamPartition{Name: k.nameOf(b.Fragment), Backlog: b.Size, Idle: !b.Quiet.IsZero() && heard.Sub(b.Quiet) >= k.clock.Idle}
+		if high, known := k.clock.Highs[b.Fragment]; known {
+			p.EventTime = timestampOf(high)
+		}
+		list = append(list, p)
+	}
+	return list
+}
+
+func (k *keeper) nameOf(fragment string) string {
+	return api.Clip(k.buffer.Name(fragment), api.MaxProgressBytes)
+}
+
+// timestampOf returns nil for clock.Never.
+func timestampOf(at clock.Micros) *timestamppb.Timestamp {
+	if at == clock.Never {
+		return nil
+	}
+	return timestamppb.New(time.UnixMicro(int64(at)))
+}

@@ -1,0 +1,58 @@
+package sources
+
+import (
+	"cmp"
+	"slices"
+	"time"
+)
+
+// Backlog is the input of a fragment that is not processed yet.
+type Backlog struct {
+	Fragment string
+	// Size is in bytes or messages.
+	Size int64
+	// Quiet is the time since which the fragment has had nothing to read; zero if it has.
+	Quiet time.Time
+}
+
+// setUnread notes how much of a fragment the source has yet to read.
+func (b *Buffer) setUnread(fragment string, size int64) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	if size > 0 {
+		b.unread[fragment] = size
+	} else {
+		delete(b.unread, fragment)
+	}
+}
+
+// Backlogs returns a limited number of fragments: the given one first, and then those with the largest backlog.
+func (b *Buffer) Backlogs(first string, most int) (list []Backlog) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	waiting := map[string]int64{}
+	for _, p := range b.pieces {
+		waiting[p.Fragment] += p.To - p.From
+	}
+	order := func(x, y Backlog) int {
+		switch first {
+		case x.Fragment:
+			return -1
+		case y.Fragment:
+			return 1
+		}
+		return cmp.Or(cmp.Compare(y.Size, x.Size), cmp.Compare(x.Fragment, y.Fragment))
+	}
+	for fragment, quiet := range b.fragments {
+		next := Backlog{Fragment: fragment, Size: waiting[fragment]}
+		if quiet.IsZero() {
+			next.Size += b.unread[fragment]
+		} else if next.Size == 0 {
+			next.Quiet = quiet
+		}
+		if at, _ := slices.BinarySearchFunc(list, next, order); at < most {
+			list = slices.Insert(list[:min(len(list), most-1)], at, next)
+		}
+	}
+	return list
+}

@@ -83,6 +83,7 @@
 //   - Is a worker dead, or quarantined? Dead in workers/worker.go, Fail in workers/worker.go.
 //   - Does this outcome count? WhyObsolete in state/ranges.go.
 //   - How are facts and snapshots stored? Encode in state/codec.go, Snapshot in state/snapshot.go.
+//   - How long is a job's timeline kept? keepChronicle in detail.go.
 //   - When does an ended job expire? expires in readers.go.
 //   - Which keys are forgotten at the limit? pruneKeys in keys.go.
 //   - Which time does a new leader start from? startTime in clock.go.

@@ -241,6 +241,7 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 	x := &lease{fence: fence, task: t, kind: t.kind, worker: w, granted: l.now, slots: slots, limit: l.timeout(t), callFor: l.callFor(t)}
 	if x.guest() {
 		x.running, x.began = true, l.now
+		l.chronicleBegin(x)
 	} else if t.mayShare() {
 		l.addHost(x)
 	}
@@ -375,6 +376,7 @@ var endings = [...]struct {
 func (l *Ledger) end(x *lease, how ending, reason string) {
 	t, w, j := x.task, x.worker, x.task.work.job
 	waited := x.waits()
+	l.chronicleEnd(x, how, reason)
 	delete(l.leases, x.fence)
 	l.loads[w].remove(x)
 	l.removeHost(x)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/chronicle"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -44,6 +45,9 @@ type job struct {
 
 	arriving   plan.Time // when its client last uploaded
 	runnableAt plan.Time // when a worker last ran it, or could have
+
+	chronicle *chronicle.Chronicle
+	wantedAt  plan.Time // when the chronicle last got the wanted slots
 }
 
 // work is the unfinished part of a job's current stage. Each position is done, in a task, or free.
@@ -117,9 +121,13 @@ type lease struct {
 	duplicate  bool          // other tasks also process its range
 	read       *pb.Progress  // the last reported progress, or nil
 	slowRecord string        // from the last report
+	share      float32       // Progress.share_done of the last report
 	progressAt plan.Time     // when read last changed
 	recallAt   plan.Time     // when it may next be recalled
 	readopted  bool          // it had ended in this term, so its failure is counted already
+
+	attempt chronicle.Attempt
+	report  *pb.Outcome // the outcome that ends it, unless that is refused
 }
 
 // startJob makes a job live: a new one, a retried one, or one that a new leader finds.
@@ -133,6 +141,7 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	j.user = j.share.user
 	j.user.jobs++
 	l.jobs[j.ID] = j
+	l.openChronicle(j)
 	for _, g := range sj.Stages {
 		j.batches += uint32(g.Batches)
 	}
@@ -325,6 +334,7 @@ func (k *work) commits() bool { return k.plan != nil && k.plan.Commits }
 func (l *Ledger) closeJob(j *job) {
 	l.cancelRange(j.work, 0, endOfInput, "the job has ended")
 	delete(l.jobs, j.ID)
+	l.keepChronicle(j)
 	l.totals.Ended[j.Phase]++
 	l.requeue(j)
 	l.endWork(j)

@@ -34,6 +34,7 @@ type Ledger struct {
 	samples []*workers.Worker // the latest worker with each set of labels, the oldest first
 
 	jobs       map[plan.JobID]*job // live jobs
+	past       []pastJob           // the latest ended jobs, the oldest first
 	users      map[string]*user
 	groups     map[string]*group
 	waiting    []*share            // shares with queued jobs

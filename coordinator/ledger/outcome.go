@@ -47,6 +47,9 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 		return
 	}
 	l.promise(Acknowledge{w.Worker, w.Session, fence, refused})
+	if x != nil && refused == "" {
+		x.report = o
+	}
 	switch {
 	case refused != "":
 		if j := l.jobs[r.Job]; j != nil {
@@ -173,6 +176,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
 	if o.Class == plan.ClassDoneWithSkips {
 		f.Skips = o.Failure
 	}
+	l.chronicleDone(k, o)
 	l.record(f)
 	if k.isSerial() {
 		k.basis = l.state.Facts // the next batch depends on this one's output
@@ -280,6 +284,7 @@ func (l *Ledger) advance(j *job, k *work, o *pb.Outcome) {
 		l.beginWork(j)
 		l.newWork = true
 	default:
+		l.chronicleWanted(j)
 		if o.Kind != plan.KindSetAside {
 			l.retrySuspects(k) // after the outcome is recorded, because it may end the job
 		}

@@ -19,6 +19,8 @@ const (
 	maxSlow = 3
 	// readAhead is how many bytes a batch may have read but not processed, unless it counts calls.
 	readAhead = 1 << 20
+	// mostDone is the largest share of a running batch that counts as done.
+	mostDone = 0.99
 )
 
 // addRunning adds the progress inside the running batches to a job's view, and lists the slow ones.
@@ -60,6 +62,9 @@ func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
 func (l *Ledger) positionsRead(x *lease) float64 {
 	t, bytes := x.task, x.read.GetBytes()
 	width := float64(t.to - t.from)
+	if share := x.shareDone(); share > 0 {
+		return width * share
+	}
 	switch calls := t.work.plan.Calls; {
 	case calls == nil:
 		bytes -= readAhead
@@ -84,6 +89,14 @@ func (k *work) noteStream(s *pb.StreamStatus) {
 	k.stream = s
 }
 
+// shareDone is the share of its work that a lease has reported as done; 0 if unknown.
+func (x *lease) shareDone() float64 {
+	if share := float64(x.share); share > 0 { // false for NaN
+		return min(share, mostDone)
+	}
+	return 0
+}
+
 // isSlow reports whether a lease of the user's code takes unusually long.
 func (x *lease) isSlow(at plan.Time) bool {
 	k, limit := x.task.work, slowFirstAfter
@@ -96,7 +109,9 @@ func (x *lease) isSlow(at plan.Time) bool {
 // showProgress notifies the watchers of a lease's job, if a report changes what they see.
 func (l *Ledger) showProgress(x *lease, p *pb.Progress) {
 	x.slowRecord = api.Clip(p.GetSlowRecord(), api.MaxProgressBytes)
-	if k := x.task.work; !k.isSerial() && (!sameProgress(p, x.read) || x.isSlow(l.now)) {
+	moved := !sameProgress(p, x.read) || p.ShareDone != x.share
+	x.share = p.ShareDone
+	if k := x.task.work; !k.isSerial() && (moved || x.isSlow(l.now)) {
 		l.notifyJob(k.job.ID)
 	}
 }

@@ -33,6 +33,7 @@ func (l *Ledger) restart(x *lease, o *pb.Outcome) {
 	cause := &pb.Failure{Widenings: o.Failure.Widenings}
 	l.record(&facts.JobRestarted{Job: uint64(j.ID), Cause: cause, Time: l.takeSlotTime(j), Numbered: j.batches})
 	j.lettersPacked, j.sent = 0, 0
+	j.chronicle.Restart()
 	l.beginWork(j)
 	l.newWork = true
 	l.requeue(j)

@@ -91,6 +91,7 @@ func (l *Ledger) fillSlots(w *workers.Worker) {
 		}
 		if taken += x.slots; !x.running {
 			x.running, x.began = true, l.now
+			l.chronicleBegin(x)
 			x.task.work.job.user.run(x.slots, l.now)
 		}
 	}

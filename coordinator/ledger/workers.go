@@ -291,6 +291,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 			x.task.work.noteStream(p.Stream)
 			l.showProgress(x, p)
 			l.progress(x, p)
+			l.chronicleProgress(x, p)
 		}
 	}
 	l.endOverdue(w)

@@ -1,0 +1,132 @@
+// Package chronicle remembers how a job's work went: its timeline, the time of its stages, and its
+// errors. Its memory, and its time for an attempt, don't depend on the number of batches or workers.
+// It is only for display: nothing in it is logged, and no decision depends on it.
+//
+// This package is not part of the public API, and makes no compatibility promise.
+package chronicle
+
+import (
+	"cmp"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+)
+
+// Chronicle is the history of one job under one leader. The times of its calls must not decrease.
+type Chronicle struct {
+	job    *state.Job
+	line   timeline
+	stages []stage // by index, as far as they have begun
+	errors errorCounts
+}
+
+// Attempt is a lease that has a slot. Its zero value has not begun.
+type Attempt struct {
+	row          *row
+	stage, slots int
+	began        plan.Time
+	records      int64 // that the timeline has, up to counted
+	counted      plan.Time
+}
+
+// Begun reports whether the attempt comes from Begin.
+func (a *Attempt) Begun() bool { return a.row != nil }
+
+// New returns a chronicle that knows only the job's durable state. Its timeline has at most the
+// given number of columns.
+func New(j *state.Job, columns int) *Chronicle {
+	c := &Chronicle{job: j, line: timeline{columns: columns}}
+	c.errors.inherit(j)
+	return c
+}
+
+// Restart forgets the stages and errors of a job that starts again. The timeline goes on.
+func (c *Chronicle) Restart() { c.stages, c.errors = nil, nil }
+
+// Begin notes that a lease has got its slots.
+func (c *Chronicle) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) Attempt {
+	c.line.advance(at)
+	c.line.busy += slots
+	if s := c.stage(stage); !s.begun {
+		s.begun, s.first, s.last = true, at, at
+	}
+	return Attempt{row: c.line.rows.take(worker), stage: stage, slots: slots, began: at, counted: at}
+}
+
+// Read notes how many records an attempt has read in all.
+func (c *Chronicle) Read(a *Attempt, records int64, at plan.Time) {
+	c.line.advance(at)
+	if records > a.records {
+		c.line.spread(float64(records-a.records), a.counted)
+		a.records, a.counted = records, at
+	}
+}
+
+// Stream notes a report of a stream. Its epochs take the place of batches in the samples.
+func (c *Chronicle) Stream(a *Attempt, s *pb.StreamStatus, at plan.Time) {
+	c.line.advance(at)
+	a.counted = at // a stream without new records was idle
+	g := &c.line.gauges
+	g.lag, g.epochRecords = seconds(s.Lag.AsDuration()), s.EpochRecords
+	g.epochSeconds, g.epochDelay = seconds(s.EpochTime.AsDuration()), seconds(s.EpochDelay.AsDuration())
+}
+
+// Want notes how many slots the job wants from now on.
+func (c *Chronicle) Want(slots int, at plan.Time) {
+	c.line.advance(at)
+	c.line.gauges.wanted = float32(slots)
+}
+
+// End notes the end of an attempt.
+func (c *Chronicle) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
+	c.line.advance(at)
+	c.line.busy -= a.slots
+	r := a.row.current()
+	r.running--
+	c.line.paint(r, a, how)
+	s := c.stage(a.stage)
+	s.slotTime, s.last = s.slotTime+at.Sub(a.began)*time.Duration(a.slots), at
+}
+
+// Done notes the outcome of a batch that counts.
+func (c *Chronicle) Done(o *pb.Outcome, at plan.Time) {
+	n := int(o.Range.Stage)
+	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
+		c.errors.setAside(bad, reasonsOf(o.Failure), at)
+	}
+	if o.Kind != plan.KindProcess {
+		return
+	}
+	p := c.job.StagePlan(n)
+	c.stage(n).addSteps(p, o)
+	if !p.Commits && !p.Cut.GetSerial() {
+		c.line.advance(at)
+		c.line.addBatch(o.Counters.GetRecordsIn(), o.Elapsed.AsDuration())
+	}
+}
+
+// Failed counts a failed attempt or call. The fallback describes it if the failure doesn't.
+func (c *Chronicle) Failed(f *pb.Failure, fallback string, at plan.Time) {
+	c.errors.of(cmp.Or(reasonsOf(f)[0], fallback), at).failures++
+}
+
+// Running is an attempt that has not ended.
+type Running struct {
+	*Attempt
+	Worker plan.WorkerID
+	Range  plan.Range
+}
+
+// Detail returns a new message with the job's strip, stages, timeline and errors. It changes nothing.
+// Wanted is the slots that the job wants now, and skew converts times to the wall clock's.
+func (c *Chronicle) Detail(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.JobDetail {
+	d := &pb.JobDetail{Timeline: c.timeline(running, wanted, at, skew), Errors: c.errors.mostFrequent(skew)}
+	if p := c.job.Plan; p != nil {
+		d.Strip, d.Stages, d.StageCount = c.strip(running, at), c.stageStats(running, at), uint32(len(p.Stages))
+	}
+	return d
+}
+
+func seconds(d time.Duration) float32 { return float32(d.Seconds()) }

@@ -1,0 +1,120 @@
+package chronicle
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+)
+
+const (
+	keptErrors    = 20
+	shownErrors   = 10
+	maxErrorBytes = 400
+)
+
+// errorCounts counts a job's errors by kind. When it is full, a new kind replaces the rarest one and
+// inherits its rank. So a frequent error is found even if it begins late (A. Metwally et al.,
+// Space-Saving, ICDT 2005).
+type errorCounts []*errorCount
+
+type errorCount struct {
+	kind, message            string
+	failures, bad, inherited int64
+	newest                   plan.Time // 0 if unknown
+}
+
+func (e *errorCount) count() int64 { return e.failures + e.bad }
+func (e *errorCount) rank() int64  { return e.count() + e.inherited }
+
+// of returns the entry for a message that has just occurred.
+func (list *errorCounts) of(message string, at plan.Time) *errorCount {
+	message = cmp.Or(api.Clip(message, maxErrorBytes), "no reason was reported")
+	kind := kindOf(message)
+	var e *errorCount
+	switch i := slices.IndexFunc(*list, func(e *errorCount) bool { return e.kind == kind }); {
+	case i >= 0:
+		e = (*list)[i]
+	case len(*list) < keptErrors:
+		e = &errorCount{}
+		*list = append(*list, e)
+	default:
+		e = slices.MinFunc(*list, func(a, b *errorCount) int { return cmp.Compare(a.rank(), b.rank()) })
+		*e = errorCount{inherited: e.rank()}
+	}
+	e.kind, e.message, e.newest = kind, message, at
+	return e
+}
+
+// kindOf returns a message without the words that vary between records: quoted values, numbers and paths.
+func kindOf(message string) string {
+	var kind strings.Builder
+	quote := "" // that is open
+	for word := range strings.FieldsSeq(message) {
+		if quote == "" && (word[0] == '"' || word[0] == '\'') {
+			quote, word = word[:1], word[1:]
+		}
+		switch {
+		case quote == "" && !strings.ContainsAny(word, "0123456789/"):
+			kind.WriteString(word)
+		case strings.Contains(word, quote):
+			quote = ""
+		}
+	}
+	return kind.String()
+}
+
+// reasonsOf returns the reason of each bad record in a report, or else its message, which may be empty.
+func reasonsOf(f *pb.Failure) (reasons []string) {
+	for _, bad := range f.GetBadRecords() {
+		reasons = append(reasons, cmp.Or(bad.Reason, f.Message))
+	}
+	if reasons == nil {
+		return []string{f.GetMessage()}
+	}
+	return reasons
+}
+
+// setAside counts bad records. Workers report the reasons of the first few, which stand for all.
+func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time) {
+	for i, reason := range reasons {
+		if share := records / int64(len(reasons)-i); share > 0 {
+			list.of(reason, at).bad += share
+			records -= share
+		}
+	}
+}
+
+// inherit counts the bad records in a job's durable state.
+func (list *errorCounts) inherit(j *state.Job) {
+	var all, broken int64
+	for _, g := range j.Stages {
+		all, broken = all+g.Sum.GetRecordsSkipped(), broken+g.AsideSum.GetRecordsSkipped()
+	}
+	add := func(records int64, reports []*pb.Failure) {
+		var reasons []string
+		for _, f := range reports {
+			reasons = append(reasons, reasonsOf(f)...)
+		}
+		list.setAside(records, reasons, j.Ended)
+	}
+	add(all-broken, j.Skips)
+	add(broken, j.Breaks)
+}
+
+func (list *errorCounts) mostFrequent(skew time.Duration) (shown []*pb.ErrorCount) {
+	sorted := slices.SortedStableFunc(slices.Values(*list), func(a, b *errorCount) int { return cmp.Compare(b.count(), a.count()) })
+	for _, e := range sorted[:min(len(sorted), shownErrors)] {
+		m := &pb.ErrorCount{Message: e.message, Failures: e.failures, BadRecords: e.bad}
+		if e.newest > 0 {
+			m.Newest = timestamp(e.newest, skew)
+		}
+		shown = append(shown, m)
+	}
+	return shown
+}

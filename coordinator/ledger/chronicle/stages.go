@@ -1,0 +1,101 @@
+package chronicle
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// The most stages in a detail, and the most steps and reads of each.
+const maxStages, maxSteps, maxReads = 100, 16, 32
+
+// stage is the part of a stage's history that the durable state lacks.
+type stage struct {
+	begun       bool
+	first, last plan.Time
+	slotTime    time.Duration
+	steps       []time.Duration
+	bad         cut.Set // where its bad records are
+}
+
+func (c *Chronicle) stage(n int) *stage {
+	for len(c.stages) <= n {
+		c.stages = append(c.stages, stage{slotTime: c.job.Stages[len(c.stages)].Elapsed}) // from earlier leaders
+	}
+	return &c.stages[n]
+}
+
+// peek returns a copy of a stage's history.
+func (c *Chronicle) peek(n int) stage {
+	if n < len(c.stages) {
+		return c.stages[n]
+	}
+	return stage{slotTime: c.job.Stages[n].Elapsed}
+}
+
+func (s *stage) addSteps(p *pb.StagePlan, o *pb.Outcome) {
+	for i, took := range o.StepTimes[:min(len(o.StepTimes), len(p.Steps), maxSteps)] {
+		if i == len(s.steps) {
+			s.steps = append(s.steps, 0)
+		}
+		s.steps[i] += max(took.AsDuration(), 0)
+	}
+}
+
+// shownStages returns the indexes of the current stage and of those that took the longest, ascending.
+func (c *Chronicle) shownStages() []int {
+	var first, others []int
+	current, _ := c.job.Current()
+	for n := 1; n < len(c.job.Stages); n++ {
+		if n == current {
+			first = append(first, n)
+		} else {
+			others = append(others, n)
+		}
+	}
+	slices.SortStableFunc(others, func(a, b int) int { return cmp.Compare(c.peek(b).slotTime, c.peek(a).slotTime) })
+	all := append(first, others...)
+	return slices.Sorted(slices.Values(all[:min(len(all), maxStages)]))
+}
+
+func (c *Chronicle) stageStats(running []Running, at plan.Time) (list []*pb.StageStats) {
+	for _, n := range c.shownStages() {
+		g, s := c.job.Stages[n], c.peek(n)
+		m := &pb.StageStats{Index: uint32(n), Name: stageName(c.job.Plan, n), Reads: readStages(c.job.Plan, n), Done: g.Complete(), Batches: g.Batches}
+		if m.Counters = plan.Add(nil, g.Sum); m.Counters != nil {
+			m.Counters.Custom = nil // the job has their sums
+		}
+		for _, x := range running {
+			if x.stage == n {
+				m.Running++
+				s.slotTime, s.last = s.slotTime+at.Sub(x.began)*time.Duration(x.slots), at
+			}
+		}
+		m.SlotTime, m.Elapsed = durationpb.New(s.slotTime), plan.Limit(s.last.Sub(s.first))
+		steps := c.job.StagePlan(n).Steps
+		for i, step := range steps[:min(len(steps), maxSteps)] {
+			m.Steps = append(m.Steps, &pb.StepStats{Name: shortName(stepName(step))})
+			if i < len(s.steps) {
+				m.Steps[i].Time = durationpb.New(s.steps[i])
+			}
+		}
+		list = append(list, m)
+	}
+	return list
+}
+
+// readStages returns the stages that a stage reads, each once.
+func readStages(p *pb.Plan, n int) (stages []uint32) {
+	for _, r := range plan.Reads(p, n) {
+		stages = append(stages, r.Stages...)
+	}
+	slices.Sort(stages)
+	stages = slices.Compact(stages)
+	return stages[max(len(stages)-maxReads, 0):]
+}

@@ -1,0 +1,146 @@
+package chronicle
+
+import (
+	"cmp"
+	"iter"
+	"strings"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/location"
+)
+
+// maxCells is the most cells of a strip.
+const maxCells = 400
+
+// rounding is the part of a cell that may be an error of floating-point arithmetic.
+const rounding = 1e-9
+
+// MarkBad notes that a range of a scanning stage has bad records.
+func (c *Chronicle) MarkBad(stage int, from, to plan.Position) {
+	bad := &c.stage(stage).bad
+	if width := c.job.Stages[stage].Width; len(bad.List) >= maxCells { // few ranges of a cell's size fit in
+		to = min(max(to, from+width/maxCells), width)
+	}
+	bad.Add(from, to)
+}
+
+// section is the part of a strip that shows one scanning stage.
+type section struct {
+	cells         []*pb.StripCell // of the whole strip
+	offset, scale float64         // a position p is at offset + p*scale, in cells
+}
+
+// cover yields the cells of a range, each with the share of it that the range covers.
+func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32] {
+	return func(yield func(*pb.StripCell, float32) bool) {
+		left, right := s.offset+float64(from)*s.scale, s.offset+float64(to)*s.scale
+		for i := min(int(left+rounding), len(s.cells)-1); i < len(s.cells); i++ {
+			end := float64(i + 1)
+			if !yield(s.cells[i], float32(max(min(right, end)-max(left, end-1), 0))) || right <= end+rounding {
+				return
+			}
+		}
+	}
+}
+
+// strip lays the job's scanning stages side by side, each as wide as its input is large. A stream has no strip.
+func (c *Chronicle) strip(running []Running, at plan.Time) []*pb.StripCell {
+	var weight, positions float64
+	for _, g := range c.job.Scans() {
+		weight, positions = weight+float64(g.Weight), positions+float64(g.Width)
+	}
+	if weight == 0 || c.job.Plan.Stages[0].Cut.GetSerial() {
+		return nil
+	}
+	s := section{cells: make([]*pb.StripCell, int(min(positions, maxCells)))}
+	for i := range s.cells {
+		s.cells[i] = &pb.StripCell{}
+	}
+	for n, g := range c.job.Scans() {
+		if g.Width == 0 {
+			continue
+		}
+		length := float64(len(s.cells)) * float64(g.Weight) / weight
+		s.scale = length / float64(g.Width)
+		c.drawDone(s, n)
+		c.drawBad(s, n)
+		c.drawFiles(s, n)
+		for _, x := range running {
+			if x.stage == n && !g.Complete() { // otherwise it merges outputs
+				s.drawRunning(x, at)
+			}
+		}
+		s.offset += length
+	}
+	return s.cells
+}
+
+func (c *Chronicle) drawDone(s section, stage int) {
+	done := c.job.Stages[stage].Done.List
+	for i := 0; i < len(done); i++ {
+		from := done[i].From
+		for i+1 < len(done) && done[i+1].From == done[i].To {
+			i++
+		}
+		for cell, share := range s.cover(from, done[i].To) {
+			cell.Done = min(cell.Done+share, 1)
+		}
+	}
+}
+
+func (s section) drawRunning(x Running, at plan.Time) {
+	for cell, share := range s.cover(x.Range.From, x.Range.To) {
+		cell.Running = min(cell.Running+share, 1-cell.Done) // speculative attempts overlap
+		if age := at.Sub(x.began); cell.Age == nil || age > cell.Age.AsDuration() {
+			cell.Worker, cell.Age = string(x.Worker), durationpb.New(age)
+		}
+	}
+}
+
+func (c *Chronicle) drawBad(s section, stage int) {
+	mark := func(from, to plan.Position) {
+		for cell := range s.cover(from, to) {
+			cell.Bad = true
+		}
+	}
+	g := c.job.Stages[stage]
+	for _, x := range c.peek(stage).bad.List {
+		mark(x.From, x.To)
+	}
+	for _, x := range g.Aside.List {
+		mark(x.From, x.To)
+	}
+	for _, x := range g.Failed.List {
+		mark(x.From, x.To)
+	}
+	if r := c.job.Fault.GetRange(); int(r.GetStage()) == stage {
+		mark(plan.Position(r.From), plan.Position(r.To))
+	}
+}
+
+// drawFiles names the cells' files, as far as the plan has them.
+func (c *Chronicle) drawFiles(s section, stage int) {
+	kept, from := c.job.Plan.Fragments, plan.Position(0)
+	first, end := plan.ScanOf(c.job.StagePlan(stage), len(kept))
+	for _, f := range kept[min(first, len(kept)):min(end, len(kept))] {
+		to := from + plan.Position(f.Extent)
+		for cell := range s.cover(from, to) {
+			if cell.File == "" {
+				cell.File = fileName(f)
+			}
+		}
+		from = to
+	}
+}
+
+// fileName returns the end of a file's name. Secrets go first, because a part of a URL can't be masked.
+func fileName(f *pb.Fragment) string {
+	name := location.Redacted(cmp.Or(f.Name, f.Path))
+	if extra := len(name) - maxNameBytes; extra > 0 {
+		return "…" + strings.ToValidUTF8(name[extra+len("…"):], "")
+	}
+	return name
+}

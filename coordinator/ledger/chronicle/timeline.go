@@ -1,0 +1,199 @@
+package chronicle
+
+import (
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// MaxColumns is the most columns that the API allows in a timeline.
+const MaxColumns = 240
+
+// firstWidth is the width of a new timeline's columns. It doubles to whole seconds.
+const firstWidth = time.Second / 512
+
+// timeline divides the time from start to now into columns. When they are full, pairs of them merge.
+type timeline struct {
+	columns    int
+	start, now plan.Time
+	width      time.Duration // 0 before the first event
+	samples    []sample      // the last one contains now
+	rows       rows
+
+	busy     int // slots
+	gauges   gauges
+	lastDone plan.Time
+}
+
+// gauges are figures that hold until they are set again.
+type gauges struct{ wanted, lag, epochRecords, epochSeconds, epochDelay float32 }
+
+// then returns the gauges of an interval that has g first, and next later.
+func (g gauges) then(next gauges) gauges {
+	next.lag = max(g.lag, next.lag)
+	return next
+}
+
+// sample has the sums of one column.
+type sample struct {
+	gauges
+	batches          uint32
+	batchRecords     int64
+	batchTime, delay time.Duration
+	slotTime         time.Duration
+	records          float64 // read in this column, wherever their batches end
+}
+
+func (s sample) then(next sample) sample {
+	return sample{
+		gauges: s.gauges.then(next.gauges), batches: s.batches + next.batches, batchRecords: s.batchRecords + next.batchRecords,
+		batchTime: s.batchTime + next.batchTime, delay: s.delay + next.delay,
+		slotTime: s.slotTime + next.slotTime, records: s.records + next.records,
+	}
+}
+
+// halve merges each pair of neighbours, in place.
+func halve[T any](list []T, merge func(a, b T) T) []T {
+	for i, x := range list {
+		if i%2 == 1 {
+			x = merge(list[i/2], x)
+		}
+		list[i/2] = x
+	}
+	return list[:(len(list)+1)/2]
+}
+
+func (t *timeline) column(at plan.Time) int { return int(at.Sub(t.start) / t.width) }
+
+func (t *timeline) startOf(column int) plan.Time { return t.start.Add(time.Duration(column) * t.width) }
+
+// overlap returns the part of a column that lies between from and now.
+func (t *timeline) overlap(column int, from plan.Time) time.Duration {
+	return min(t.now, t.startOf(column+1)).Sub(max(from, t.startOf(column)))
+}
+
+// advance moves now forward. The busy slots and the gauges have held in the meantime.
+func (t *timeline) advance(to plan.Time) {
+	if t.width == 0 {
+		t.start, t.now, t.lastDone, t.width, t.samples = to, to, to, firstWidth, make([]sample, 1)
+	}
+	if to <= t.now {
+		return
+	}
+	for to >= t.startOf(t.columns) {
+		t.width, t.samples = 2*t.width, halve(t.samples, sample.then)
+		for _, r := range t.rows {
+			r.cells = halve(r.cells, cell.then)
+		}
+	}
+	from := t.now
+	t.now = to
+	for i := len(t.samples) - 1; t.startOf(i) <= to; i++ {
+		if i == len(t.samples) {
+			t.samples = append(t.samples, sample{})
+		}
+		s := &t.samples[i]
+		s.slotTime += t.overlap(i, from) * time.Duration(t.busy)
+		s.gauges = s.gauges.then(t.gauges)
+	}
+}
+
+// spread distributes records evenly over the time between from and now.
+func (t *timeline) spread(records float64, from plan.Time) {
+	if last := len(t.samples) - 1; from >= t.startOf(last) {
+		t.samples[last].records += records
+		return
+	}
+	rate := records / float64(t.now.Sub(from))
+	for i := t.column(from); i < len(t.samples); i++ {
+		t.samples[i].records += rate * float64(t.overlap(i, from))
+	}
+}
+
+// addBatch counts a batch that has finished now.
+func (t *timeline) addBatch(records int64, took time.Duration) {
+	s := &t.samples[len(t.samples)-1]
+	s.batches++
+	s.batchRecords += records
+	s.batchTime += took
+	s.delay += t.now.Sub(t.lastDone)
+	t.lastDone = t.now
+}
+
+// paint draws an attempt up to now. The column in which it ends belongs to the slot's next attempt.
+func (t *timeline) paint(r *row, a *Attempt, how pb.SpanOutcome) {
+	from := t.column(a.began)
+	to := max(len(t.samples)-1, from+1)
+	if how == pb.SpanOutcome_SPAN_OUTCOME_RUNNING {
+		to = len(t.samples)
+	}
+	r.extend(to)
+	for i := from; i < to; i++ {
+		c := &r.cells[i]
+		c.stage, c.outcome = uint16(a.stage), max(c.outcome, uint8(how))
+	}
+	r.cells[from].starts++
+}
+
+// timeline draws the running attempts on a copy of the timeline. It returns nil before the first attempt.
+func (c *Chronicle) timeline(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.Timeline {
+	t := c.line
+	if len(t.rows) == 0 {
+		return nil
+	}
+	t.samples, t.rows, t.gauges.wanted = slices.Clone(t.samples), t.rows.clone(), float32(wanted)
+	t.advance(at)
+	for _, x := range running {
+		t.paint(t.rows[slices.Index(c.line.rows, x.row.current())], x.Attempt, pb.SpanOutcome_SPAN_OUTCOME_RUNNING)
+		t.spread(c.unreported(x.Attempt, at), x.counted)
+	}
+	m := &pb.Timeline{Start: timestamp(t.start, skew), Width: durationpb.New(t.width)}
+	for i, s := range t.samples {
+		m.Samples = append(m.Samples, s.proto(t.overlap(i, t.start)))
+	}
+	if n := len(m.Samples) - 1; n > 0 && t.overlap(n, t.start) < t.width/2 { // too short for rates of its own
+		last, before := m.Samples[n], m.Samples[n-1]
+		last.RecordsPerSecond, last.BusySlots, last.WantedSlots = before.RecordsPerSecond, before.BusySlots, before.WantedSlots
+	}
+	for _, r := range t.rows {
+		m.Rows = append(m.Rows, &pb.TimelineRow{Worker: string(r.worker), Spans: r.spans()})
+	}
+	return m
+}
+
+// stalledAfter is the time without reported progress after which an attempt has no speed.
+const stalledAfter = 5 * time.Second
+
+// unreported estimates the records that an attempt has read since its last report. Without them,
+// every running job would seem to have just slowed down.
+func (c *Chronicle) unreported(a *Attempt, at plan.Time) float64 {
+	records, took, since := a.records, a.counted.Sub(a.began), at.Sub(a.counted)
+	if g := c.job.Stages[a.stage]; took == 0 {
+		records, took = g.Sum.GetRecordsIn(), g.Elapsed
+	}
+	if took <= 0 || since > stalledAfter {
+		return 0
+	}
+	return float64(records) * float64(since) / float64(took)
+}
+
+func (s sample) proto(length time.Duration) *pb.JobSample {
+	m := &pb.JobSample{Batches: s.batches, LagSeconds: s.lag, BatchRecords: s.epochRecords, BatchSeconds: s.epochSeconds, DelaySeconds: s.epochDelay}
+	if n := float32(s.batches); n > 0 {
+		m.BatchRecords, m.BatchSeconds, m.DelaySeconds = float32(s.batchRecords)/n, seconds(s.batchTime)/n, seconds(s.delay)/n
+	}
+	if length > 0 {
+		m.RecordsPerSecond, m.BusySlots = float32(s.records)/seconds(length), seconds(s.slotTime)/seconds(length)
+	}
+	m.WantedSlots = max(s.wanted, m.BusySlots) // a short job uses free slots that it wouldn't ask a pool for
+	return m
+}
+
+func timestamp(at plan.Time, skew time.Duration) *timestamppb.Timestamp {
+	return timestamppb.New(time.Unix(0, int64(at.Add(skew))))
+}

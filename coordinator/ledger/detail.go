@@ -1,0 +1,153 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/chronicle"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// This file tells each job's chronicle what happens. No decision depends on it.
+
+const (
+	// keptChronicles is how many ended jobs keep their chronicles. A full timeline takes 70 kB.
+	keptChronicles = 500
+	// A job that starts beside manyJobs live ones gets a timeline of only fewColumns.
+	manyJobs, fewColumns = 500, 30
+	// wantedEvery is the least time between two samples of a job's wanted slots. Each visits all its tasks.
+	wantedEvery = time.Second
+)
+
+// pastJob is the chronicle of an ended job.
+type pastJob struct {
+	id        plan.JobID
+	chronicle *chronicle.Chronicle
+}
+
+// Detail returns a new message with a job's strip, stages, timeline and errors, or nil for an unknown job.
+// A job that ended long ago, or under another leader, has no timeline and no times of steps.
+func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
+	if j := l.jobs[id]; j != nil {
+		at = max(at, l.now)
+		var running []chronicle.Running
+		for _, x := range l.leasesOf(j) {
+			if x.attempt.Begun() {
+				running = append(running, chronicle.Running{Attempt: &x.attempt, Worker: x.worker.Worker, Range: x.task.rangeOf()})
+			}
+		}
+		return j.chronicle.Detail(running, l.slotsWanted(j, at), at, l.state.Skew)
+	}
+	sj := l.state.Job(id)
+	if sj == nil {
+		return nil
+	}
+	if i := slices.IndexFunc(l.past, func(p pastJob) bool { return p.id == id }); i >= 0 {
+		return l.past[i].chronicle.Detail(nil, 0, sj.Ended, l.state.Skew)
+	}
+	return chronicle.New(sj, 0).Detail(nil, 0, sj.Ended, l.state.Skew)
+}
+
+// openChronicle gives a job a new chronicle, also if it is retried.
+func (l *Ledger) openChronicle(j *job) {
+	columns := chronicle.MaxColumns
+	if len(l.jobs) > manyJobs {
+		columns = fewColumns
+	}
+	l.dropChronicle(j.ID)
+	j.chronicle = chronicle.New(j.Job, columns)
+}
+
+// keepChronicle keeps an ended job's chronicle, in place of the oldest one.
+func (l *Ledger) keepChronicle(j *job) {
+	if len(l.past) == keptChronicles {
+		l.past[0], l.past = pastJob{}, l.past[1:]
+	}
+	l.past = append(l.past, pastJob{j.ID, j.chronicle})
+}
+
+func (l *Ledger) dropChronicle(id plan.JobID) {
+	l.past = slices.DeleteFunc(l.past, func(p pastJob) bool { return p.id == id })
+}
+
+// chronicleBegin notes that a lease runs, at the first sign of that.
+func (l *Ledger) chronicleBegin(x *lease) {
+	if k := x.task.work; !x.attempt.Begun() {
+		x.attempt = k.job.chronicle.Begin(x.worker.Worker, k.stage, x.slots, l.now)
+	}
+}
+
+func (l *Ledger) chronicleProgress(x *lease, p *pb.Progress) {
+	j := x.task.work.job
+	l.chronicleBegin(x)
+	j.chronicle.Read(&x.attempt, p.Records, l.now)
+	if p.Stream != nil {
+		j.chronicle.Stream(&x.attempt, p.Stream, l.now)
+	}
+	l.chronicleWanted(j)
+}
+
+// chronicleEnd notes the end of a lease, unless it has only waited.
+func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
+	if how != reported && !x.attempt.Begun() {
+		return
+	}
+	l.chronicleBegin(x)
+	c, o, outcome := x.task.work.job.chronicle, x.report, pb.SpanOutcome_SPAN_OUTCOME_FAILED
+	switch {
+	case how == crashed:
+		c.Failed(nil, crashOf(x.worker), l.now)
+	case how == stuck:
+		c.Failed(nil, reason, l.now)
+	case how == lost || how == expired:
+		c.Failed(nil, "the worker died or stopped responding", l.now)
+	case how != reported || o == nil:
+		outcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
+	case !plan.Succeeded(o.Class) || o.Stop.GetFailure() != nil:
+		c.Failed(cmp.Or(o.Stop.GetFailure(), o.Failure), "", l.now)
+	default:
+		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
+		if o.RetriedError != "" {
+			c.Failed(nil, o.RetriedError, l.now)
+		}
+	}
+	if x.kind == plan.KindProcess {
+		c.Read(&x.attempt, o.GetCounters().GetRecordsIn(), l.now)
+	}
+	c.End(&x.attempt, outcome, l.now)
+}
+
+// chronicleDone notes a batch that counts. It marks the places of its skipped records if the report has
+// them all, and otherwise the whole batch.
+func (l *Ledger) chronicleDone(k *work, o *pb.Outcome) {
+	c, skipped := k.job.chronicle, o.Counters.GetRecordsSkipped()
+	c.Done(o, l.now)
+	if skipped == 0 || !k.scans() || k.isSerial() {
+		return
+	}
+	r, records := plan.RangeOf(o.Range), o.Failure.GetBadRecords()
+	splits := k.layout.Ends(r.From, r.To)
+	outside := func(b *pb.BadRecord) bool { return b.Offset < splits[0].From || b.Offset >= splits[0].To }
+	if len(splits) > 1 || int64(len(records)) < skipped || slices.ContainsFunc(records, outside) {
+		c.MarkBad(k.stage, r.From, r.To)
+		return
+	}
+	for _, b := range records {
+		at := r.From + plan.Position(b.Offset-splits[0].From)
+		c.MarkBad(k.stage, at, at+1)
+	}
+}
+
+func (l *Ledger) chronicleWanted(j *job) {
+	if l.now.Sub(j.wantedAt) >= wantedEvery {
+		j.wantedAt = l.now
+		j.chronicle.Want(l.slotsWanted(j, l.now), l.now)
+	}
+}
+
+func (l *Ledger) slotsWanted(j *job, at plan.Time) int {
+	leases := l.leasesWanted(j, l.activityOf(j.work, at), max(maxPlaced/len(l.jobs), 1), at)
+	return leases * max(j.work.needs.CPUs, 1)
+}

@@ -120,6 +120,8 @@ func (a *app) runCommand() *cobra.Command {
 		Long: runLong, Example: runExample,
 	}
 	job, o := a.addJobFlags(cmd), addRunFlags(cmd)
+	cmd.Flags().BoolVar(&o.web, "web", false, "print a link to a web page that shows the job, and serve it until Ctrl-C")
+	cmd.Flags().Var(reportPath(&job.report.pageFile), reportFlag, "save the job's web page in this HTML `file`")
 	groupFlags(cmd, runGroups)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := job.parse(args); err != nil {
@@ -140,6 +142,7 @@ type runOptions struct {
 	runner.Local
 	gpuDevices string
 	dryRun     bool
+	web        bool
 	hosts      string
 }
 
@@ -251,6 +254,9 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 		return err
 	}
 	defer r.close()
+	if o.web || r.pageFile != nil {
+		return a.runWithPage(ctx, r, job, o)
+	}
 	return r.finish(a.runHere(ctx, r, job, o), r.printOutcome)
 }
 

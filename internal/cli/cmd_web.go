@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"log"
@@ -23,10 +22,12 @@ const defaultWeb = "127.0.0.1:7480"
 func (a *app) webCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "web", Short: "Show jobs and workers in a browser",
-		Long: `Serve a read-only web page that shows jobs, their plans and the workers.
+		Long: `Serve a web page that shows jobs, streams, workers and bad records, and says why
+a job is slow. It is reachable only from this machine.
 
-The page uses your permissions. It is reachable only from this machine, and only
-with the key in the printed address.`,
+Keep the printed link to yourself: it lets a browser pause, cancel and retry
+jobs, and cordon and drain workers, with your permissions. An address that is
+copied from the page shows the same, but grants no action.`,
 		Example: "  millrace web\n  ssh -L 7480:127.0.0.1:7480 gateway millrace web   # for a browser elsewhere",
 		Args:    cobra.NoArgs,
 	}
@@ -48,24 +49,35 @@ func (a *app) serveWeb(ctx context.Context, conn *connection, listen string) err
 	if err != nil {
 		return failed(fmt.Errorf("--page: %w", err))
 	}
-	site := &web.Site{Key: rand.Text(), Client: conn.AllowStale(), State: conn.clusterState, JobReport: jobReport, CallError: conn.callError}
-	const requestWithin, answerWithin = 10 * time.Second, time.Minute
-	server := &http.Server{
-		Handler: site.Handler(), ReadTimeout: requestWithin, WriteTimeout: answerWithin, MaxHeaderBytes: 16 << 10,
-		ErrorLog: log.New(a.stderr, "millrace: web: ", 0),
-	}
+	server, link := a.webServer(conn.webSource(ctx), at)
 	defer context.AfterFunc(ctx, func() { server.Close() })()
-	address := fmt.Sprintf("http://%s%s", at.Addr(), site.Home())
-	if a.json {
-		err = a.printJSONLine(map[string]string{"address": address})
-	} else {
-		err = a.print("%s\n", address)
-	}
-	if err != nil {
+	if err := a.printFact("address", link); err != nil {
 		return err
 	}
 	if err := server.Serve(at); !errors.Is(err, http.ErrServerClosed) {
 		return failed(err)
 	}
 	return nil
+}
+
+func (conn *connection) webSource(ctx context.Context) web.Source {
+	return web.NewCluster(conn.Client, func(err error) error { return conn.callError(ctx, err) })
+}
+
+// webServer returns a server for a listener, and the link for the user.
+func (a *app) webServer(source web.Source, at net.Listener) (_ *http.Server, link string) {
+	const requestWithin, answerWithin = 10 * time.Second, time.Minute
+	site := web.New(source)
+	return &http.Server{
+		Handler: site, ReadTimeout: requestWithin, WriteTimeout: answerWithin, MaxHeaderBytes: 16 << 10,
+		ErrorLog: log.New(a.stderr, "millrace: web: ", 0),
+	}, fmt.Sprintf("http://%s%s", at.Addr(), site.Entrance())
+}
+
+// printFact prints a value, which has a name with --json.
+func (a *app) printFact(name, value string) error {
+	if a.json {
+		return a.printJSONLine(map[string]string{name: value})
+	}
+	return a.print("%s\n", value)
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
+	"github.com/millrace/millrace/internal/web"
 )
 
 // The flags that name a file to write.
@@ -31,6 +32,7 @@ const (
 	statsFlag       = "stats"
 	deadLettersFlag = "dead-letters"
 	eventsFlag      = "events"
+	reportFlag      = "report"
 )
 
 // reportOptions are the flags that say how a command reports on a job, and where the job's result
@@ -40,6 +42,7 @@ type reportOptions struct {
 	allowBad    bool
 	stats       string
 	deadLetters string
+	pageFile    string // from --report
 
 	onHosts   bool // the job runs with --ssh
 	explain   bool
@@ -116,6 +119,10 @@ type reporter struct {
 	bar         *progressBar
 	live        liveText
 
+	page     *web.Run // nil without --web and --report
+	pageFile *flagFile
+	observe  func(*api.Client, string) func() // see runner.Options.Observe
+
 	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
 	waitText   string      // the latest explanation of why the job is waiting
 	guesses    []string    // the notes that showGuesses has printed
@@ -129,7 +136,7 @@ func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpe
 	r := &reporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
 	r.bar = newProgressBar(a.stderr, !o.quiet && !o.explain)
 	files := commandFiles{spec, map[string]string{
-		outputFlag: o.file, statsFlag: o.stats, deadLettersFlag: o.deadLetters, eventsFlag: a.events.path,
+		outputFlag: o.file, statsFlag: o.stats, deadLettersFlag: o.deadLetters, eventsFlag: a.events.path, reportFlag: o.pageFile,
 	}}
 	err := a.openEvents(ctx, files)
 	if err == nil {
@@ -137,6 +144,9 @@ func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpe
 	}
 	if err == nil && !o.explain {
 		r.deadLetters, err = a.openFlagFile(ctx, files, deadLettersFlag, deadLettersRule)
+	}
+	if err == nil {
+		r.pageFile, err = a.openFlagFile(ctx, files, reportFlag, reportRule)
 	}
 	if err == nil {
 		err = a.checkOutputPath(ctx, files, outputFlag)
@@ -158,7 +168,7 @@ func (r *reporter) openOutput(ctx context.Context) (err error) {
 		if r.out, err = output.Create(ctx, o.file, o.overwrite); err != nil {
 			return r.withStatus(err)
 		}
-	case r.spec.GetSink().GetFiles() == nil && r.spec.GetSink().GetPostgres() == nil && slices.Contains([]string{o.stats, o.deadLetters, r.app.events.path}, jobflags.Stdout):
+	case r.spec.GetSink().GetFiles() == nil && r.spec.GetSink().GetPostgres() == nil && slices.Contains([]string{o.stats, o.deadLetters, o.pageFile, r.app.events.path}, jobflags.Stdout):
 		return usage("the result goes to standard output, so no other flag can write to -: add -o FILE or -o /dev/null, or use /dev/stderr in place of -")
 	default:
 		r.out = newOutput(r.app.stdout, r.conn, r.bar.stop)
@@ -186,6 +196,7 @@ func newOutput(to *os.File, conn *connection, beforeResult func()) *output.Write
 
 func (r *reporter) close() {
 	r.stats.Close()
+	r.pageFile.Close()
 	r.deadLetters.Close()
 	if r.out != nil {
 		r.out.Close()
@@ -196,8 +207,8 @@ func (r *reporter) close() {
 func (r *reporter) runnerOptions() runner.Options {
 	hasEvents := r.app.events.path != ""
 	return runner.Options{
-		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain,
-		WantWaiting: hasEvents || r.shouldExplainWaiting(), WantProgramOutput: hasEvents || r.showsProgramOutput(), WantDeadLetters: hasEvents || r.deadLetters != nil,
+		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain, Observe: r.observe,
+		WantWaiting: hasEvents || r.shouldExplainWaiting(), WantProgramOutput: hasEvents || r.page != nil || r.showsProgramOutput(), WantDeadLetters: hasEvents || r.deadLetters != nil,
 	}
 }
 
@@ -230,6 +241,9 @@ func (r *reporter) handle(event *pb.Event) {
 		r.showTrouble(e.Progress.GetStats())
 	case *pb.Event_ProgramOutput:
 		r.showProgramOutput(e.ProgramOutput.GetText())
+		if r.page != nil {
+			r.page.AddOutput(e.ProgramOutput)
+		}
 	case *pb.Event_Activity:
 		r.bar.setActivity(e.Activity)
 	case *pb.Event_Waiting:

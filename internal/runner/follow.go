@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -23,6 +24,11 @@ import (
 func (r *run) follow(ctx, calls context.Context) error {
 	job := r.latest.Load()
 	id := job.GetId()
+	if r.Observe != nil {
+		end := r.Observe(r.client, id)
+		r.endObservation.Store(&end)
+		defer end()
+	}
 	watching, stopWatching := context.WithCancelCause(calls)
 	defer stopWatching(nil)
 	watched := make(chan error, 1)
@@ -53,6 +59,14 @@ func (r *run) follow(ctx, calls context.Context) error {
 	r.undelivered = isDone(job) && readErr != nil
 	r.summarize(job)
 	return cmp.Or(r.outcome(ctx, job, readErr), r.report(calls, job))
+}
+
+// interrupt stops a cluster whose job stays in a store. The observer gets a last look at the job.
+func (r *run) interrupt(cluster *embedded.Cluster, cause error) {
+	if end := r.endObservation.Load(); end != nil {
+		(*end)()
+	}
+	cluster.Cancel(cause)
 }
 
 // stillRuns asks the coordinator whether a job is still running. The status in r.latest may be out of

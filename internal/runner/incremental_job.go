@@ -117,7 +117,7 @@ func (j *incrementalJob) execute(ctx context.Context, in *jobInput) error {
 	if err != nil {
 		return err
 	}
-	defer context.AfterFunc(ctx, func() { cluster.Cancel(context.Cause(ctx)) })()
+	defer context.AfterFunc(ctx, func() { j.interrupt(cluster, context.Cause(ctx)) })()
 	j.client, j.started = cluster.Client, time.Now()
 	if err = cluster.Wait(ctx); err == nil {
 		err = j.begin(cluster.Alive())

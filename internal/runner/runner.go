@@ -37,6 +37,9 @@ type Options struct {
 	Stdin *os.File
 	// Explain makes Run and Submit plan the job without running it.
 	Explain bool
+	// Observe, if set, is called when a job has started. The client works until the first call of the
+	// returned function.
+	Observe func(client *api.Client, id string) (end func())
 
 	// Each Want field turns on one kind of event. These events are optional, because they need extra
 	// calls to the coordinator.
@@ -62,6 +65,9 @@ type run struct {
 	editedInput bool
 	// earlierOutput is the programs' output from before a retry, which is not emitted again.
 	earlierOutput map[logKey]bool
+
+	// endObservation is the latest result of Observe.
+	endObservation atomic.Pointer[func()]
 
 	emitting sync.Mutex
 	ended    bool // the final event was emitted, so later events are dropped

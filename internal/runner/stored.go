@@ -183,7 +183,7 @@ func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error
 		err = orInterrupted(cluster.Alive(), s.resume(cluster.Alive()))
 	}
 	if err == nil {
-		defer context.AfterFunc(ctx, func() { cluster.Cancel(context.Cause(ctx)) })()
+		defer context.AfterFunc(ctx, func() { s.interrupt(cluster, context.Cause(ctx)) })()
 		err = s.run.follow(ctx, cluster.Alive())
 		if s.appended {
 			s.summary.Output = nil // it counts the earlier run's files

@@ -1,158 +1,137 @@
-// Package web serves read-only pages about a cluster's jobs and workers. It decides the pages'
-// layout and checks the secret key in each request. The texts come from package view, and the
-// caller chooses the address and the credentials.
+// Package web serves the pages about jobs and workers. It decides who may look and who may act, and
+// when the coordinator is asked. Package page draws the pages, and the caller chooses the address and
+// the credentials.
 package web
 
 import (
 	"context"
-	"crypto/subtle"
+	"crypto/rand"
+	"crypto/sha256"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"net/url"
-	"path"
 	"strings"
 	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/view"
+	"github.com/millrace/millrace/internal/web/page"
 )
 
-// Site serves the web pages of one cluster.
-type Site struct {
-	// Key is the secret that every request must include in its URL.
-	Key    string
-	Client *api.Client
-	// State returns the cluster's workers and its unfinished jobs.
-	State func(context.Context) (view.Cluster, error)
-	// JobReport returns the text that `millrace get` prints for a job. Its second argument lists the
-	// reasons why the job is waiting.
-	JobReport func(job *pb.Job, waiting []string) string
-	// CallError takes the error of a failed call to the coordinator, and adds advice for the user.
-	CallError func(context.Context, error) error
+// Source provides a site's data: a Cluster or a Run.
+type Source interface {
+	inspect(context.Context, *pb.InspectRequest) (*pb.InspectResponse, error)
+	// job adds the result, the program output and the bad records to a job's detail.
+	job(context.Context, *pb.JobDetail) page.Job
+	writeLogs(ctx context.Context, to io.Writer, id string) error
+	// act applies an action to the job or worker with this name.
+	act(ctx context.Context, a action, name string) error
 }
 
-// Home returns the URL path of the home page, which includes the secret key.
-func (s *Site) Home() string { return "/" + s.Key + "/" }
+// Site is the http.Handler for the pages of one Source.
+type Site struct {
+	source Source
+	poller *poller
+	// The view key is in each page's address. The action key is in no page and in no page's address.
+	viewKey, actionKey string
+	pages              http.Handler
+	origins            http.CrossOriginProtection
+}
 
-// Handler serves the site's pages. The URL path of each page must start with the secret key. A cookie
-// would leak the key, because browsers send a cookie to every port of a host.
-func (s *Site) Handler() http.Handler {
-	pages := http.StripPrefix("/"+s.Key, s.pages())
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		for name, value := range securityHeaders {
-			w.Header().Set(name, value)
-		}
-		host := (&url.URL{Host: r.Host}).Hostname()
-		first, _, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
-		switch {
-		// Reject host names that are not local. This stops DNS rebinding, where an attacker's name resolves to
-		// this machine.
-		case !identity.IsLocal(net.JoinHostPort(host, "")):
-			http.Error(w, "use the address that millrace web printed", http.StatusMisdirectedRequest)
-		case s.isKey(first):
-			pages.ServeHTTP(w, r)
-		case s.isKey(r.URL.Query().Get("key")):
-			http.Redirect(w, r, s.Home(), http.StatusSeeOther)
-		case r.URL.Path == "/web.css":
-			http.FileServerFS(files).ServeHTTP(w, r)
-		default:
-			render(w, http.StatusUnauthorized, &page{Title: "Millrace", Home: "/", AskForKey: true})
-		}
-	})
+// New returns a site with new keys.
+func New(source Source) *Site {
+	s := &Site{source: source, poller: newPoller(source.inspect), viewKey: rand.Text(), actionKey: rand.Text()}
+	mux := http.NewServeMux()
+	mux.Handle("GET /{$}", s.show(s.home))
+	mux.Handle("GET /cluster", s.show(s.cluster))
+	mux.Handle("GET /bad", s.show(s.badRecords))
+	mux.Handle("GET /jobs/{id}", s.show(s.job))
+	mux.HandleFunc("GET /jobs/{id}/report", s.report)
+	mux.HandleFunc("GET /jobs/{id}/logs", s.logs)
+	for _, a := range actions {
+		mux.Handle("POST /"+a.on+"/{name}/"+a.verb, s.perform(a))
+	}
+	s.pages = http.StripPrefix("/"+s.viewKey, mux)
+	return s
+}
+
+// Root returns the path of the home page. It grants no action.
+func (s *Site) Root() string { return "/" + s.viewKey + "/" }
+
+// maxFormBytes limits a request's body, which holds only a key.
+const maxFormBytes = 4 << 10
+
+// ServeHTTP checks a request's host, origin and key, and answers it.
+func (s *Site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	for name, value := range securityHeaders {
+		w.Header().Set(name, value)
+	}
+	w.Header().Set("Content-Security-Policy", page.Policy())
+	r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
+	host := (&url.URL{Host: r.Host}).Hostname()
+	first, _, hasSlash := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
+	switch {
+	case !identity.IsLocal(net.JoinHostPort(host, "")): // DNS rebinding: an attacker's name resolves to this machine
+		http.Error(w, "use the address that millrace printed", http.StatusMisdirectedRequest)
+	case s.origins.Check(r) != nil:
+		http.Error(w, "the request comes from another site", http.StatusForbidden)
+	case sameKey(first, s.viewKey) && hasSlash:
+		s.pages.ServeHTTP(w, r)
+	case sameKey(first, s.viewKey):
+		http.Redirect(w, r, s.Root(), http.StatusSeeOther)
+	case sameKey(first, s.actionKey) || s.hasActionKey(r):
+		s.enter(w)
+	default:
+		send(w, r, http.StatusUnauthorized, page.Frame{Root: "/"}, page.Problem{
+			Title: "This page needs its link", Text: "Millrace prints a new link each time that it starts.", AskForKey: true,
+		})
+	}
 }
 
 var securityHeaders = map[string]string{
-	"Cache-Control": "no-store", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff",
-	"Content-Security-Policy": "default-src 'none'; style-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+	"Cache-Control": "no-store", "Referrer-Policy": "same-origin", "X-Content-Type-Options": "nosniff", "X-Frame-Options": "DENY",
+	"Cross-Origin-Resource-Policy": "same-origin", "Cross-Origin-Opener-Policy": "same-origin",
 }
 
-func (s *Site) isKey(key string) bool {
-	return subtle.ConstantTimeCompare([]byte(key), []byte(s.Key)) == 1
+func (s *Site) frame(overview *pb.Overview) page.Frame {
+	return page.Frame{Root: s.Root(), Overview: overview, Zone: time.Local}
 }
 
-// pages returns the router for the site's pages. The caller must first check the secret key and remove
-// it from the request's path.
-func (s *Site) pages() http.Handler {
-	mux := http.NewServeMux()
-	handle := func(pattern string, build func(*http.Request) (*page, error)) {
-		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
-			p, err := build(r)
-			status := http.StatusOK
-			if err != nil {
-				status = http.StatusBadGateway
-				if api.CodeOf(err) == api.NotFound {
-					status = http.StatusNotFound
-				}
-				p = &page{Title: "Millrace", Live: status == http.StatusBadGateway, Fault: s.CallError(r.Context(), err).Error()}
-			}
-			p.Home = s.Home()
-			render(w, status, p)
-		})
+// fail answers with a page about an error.
+func (s *Site) fail(w http.ResponseWriter, r *http.Request, title string, err error) {
+	status := http.StatusBadGateway
+	switch api.CodeOf(err) {
+	case api.NotFound:
+		status = http.StatusNotFound
+	case api.Invalid:
+		status = http.StatusBadRequest
+	case api.Conflict:
+		status = http.StatusConflict
+	case api.Forbidden:
+		status = http.StatusForbidden
 	}
-	handle("GET /{$}", s.clusterPage)
-	handle("GET /jobs/{id}", s.jobPage)
-	mux.HandleFunc("GET /jobs/{id}/logs", s.logsPage)
-	return mux
+	send(w, r, status, s.frame(nil), page.Problem{Title: title, Text: err.Error()})
 }
 
-// clusterPage shows the newest jobs, and the workers.
-func (s *Site) clusterPage(r *http.Request) (*page, error) {
-	jobs, err := s.Client.List(r.Context(), 100)
+const htmlType = "text/html; charset=utf-8"
+
+// send answers with a page, unless the browser has the same page already.
+func send(w http.ResponseWriter, r *http.Request, status int, frame page.Frame, v page.View) {
+	html, err := page.Render(frame, v)
 	if err != nil {
-		return nil, err
+		http.Error(w, err.Error(), http.StatusInternalServerError)
+		return
 	}
-	cluster, err := s.State(r.Context())
-	if err != nil {
-		return nil, err
+	tag := fmt.Sprintf(`"%.16x"`, sha256.Sum256(html))
+	w.Header().Set("ETag", tag)
+	if status == http.StatusOK && r.Header.Get("If-None-Match") == tag {
+		w.WriteHeader(http.StatusNotModified)
+		return
 	}
-	return &page{Title: "Millrace", Live: true, Load: cluster.LoadLine(), Parts: []section{
-		{Title: "Jobs", Table: htmlTableOf(view.JobTable(jobs, time.Now()), func(id string) string { return s.Home() + "jobs/" + url.PathEscape(id) })},
-		{Title: "Workers", Table: htmlTableOf(view.WorkerTable(cluster.Workers.GetWorkers()), nil)},
-	}}, nil
-}
-
-// jobPage shows a job, its running batches, and its plan.
-func (s *Site) jobPage(r *http.Request) (*page, error) {
-	ctx, id := r.Context(), r.PathValue("id")
-	job, err := s.Client.Get(ctx, id)
-	if err != nil {
-		return nil, err
-	}
-	explained, err := s.Client.Explain(ctx, id)
-	if err != nil {
-		return nil, err
-	}
-	p := &page{
-		Title: job.GetId() + " " + view.JobState(job), Live: !api.Ended(job.GetState()),
-		Stats: job.GetStats(), Logs: path.Base(r.URL.Path) + "/logs",
-		Parts: []section{{Text: s.JobReport(job, explained.GetWaiting())}},
-	}
-	if p.Live {
-		running, err := s.Client.Running(ctx, id)
-		if err != nil {
-			return nil, err
-		}
-		p.Parts = append(p.Parts, section{Title: "Running batches", Table: htmlTableOf(view.RunningTable(running), nil)})
-	}
-	p.Parts = append(p.Parts, section{Title: "Plan", Text: view.Plan(explained, job)})
-	return p, nil
-}
-
-// logsPage shows the standard error of a job's programs.
-func (s *Site) logsPage(w http.ResponseWriter, r *http.Request) {
-	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	for entries, err := range s.Client.Logs(r.Context(), r.PathValue("id"), false) {
-		if err != nil {
-			fmt.Fprintln(w, s.CallError(r.Context(), err))
-			return
-		}
-		for _, e := range entries.GetEntries() {
-			if view.WriteLogEntry(w, e) != nil {
-				return
-			}
-		}
-	}
+	w.Header().Set("Content-Type", htmlType)
+	w.WriteHeader(status)
+	w.Write(html) //nolint:errcheck // the browser has disconnected
 }

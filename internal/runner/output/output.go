@@ -40,6 +40,7 @@ type Writer struct {
 	notes    []string           // about columns that the format changes
 	filter   bool               // Write replaces control characters with question marks
 	before   func()             // called once, before the next write; may be nil
+	preview  *Preview           // may be nil
 	err      error
 }
 
@@ -70,6 +71,7 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 		w.before()
 		w.before = nil
 	}
+	w.preview.addText(p)
 	if w.filter {
 		_, w.err = io.WriteString(w.to, view.PlainLines(string(p)))
 		return len(p), w.err
@@ -98,6 +100,7 @@ func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
 	}
 	produced := result.Header().GetFormat()
 	format, err := w.formatOfResult(produced)
+	w.preview.startText(format == CSV && len(result.Header().GetColumns()) > 0)
 	switch {
 	case err != nil:
 		return err

@@ -81,6 +81,7 @@ func (w *RecordWriter) Write(records processor.Records) error {
 		}
 		if err == nil && batch.NumRows() > 0 {
 			w.firstRow = cmp.Or(w.firstRow, time.Now())
+			w.to.preview.addRecords(batch)
 			err = w.encoder.Write(batch)
 		}
 		if err != nil {
@@ -101,6 +102,7 @@ func (w *RecordWriter) Close() error {
 // start creates the encoder for records with the given schema.
 func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
 	w.schema = schema
+	w.to.preview.startRecords(schema)
 	if w.format == Table {
 		options := format.TableOptions{MaxRows: math.MaxInt}
 		if terminal := w.to.terminal; terminal != nil {

@@ -1,0 +1,62 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net"
+	"sync"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/web"
+)
+
+// runWithPage runs a job that has --web or --report.
+func (a *app) runWithPage(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
+	r.page = &web.Run{}
+	r.out.SetPreview(&r.page.Preview)
+	r.observe = r.page.Attach
+	if o.web {
+		stop, err := a.serveRun(r)
+		if err != nil {
+			return err
+		}
+		defer stop()
+	}
+	err := r.finish(a.runHere(ctx, r, job, o), r.printOutcome)
+	id := r.page.JobID()
+	if id == "" { // no job has started
+		return err
+	}
+	if r.pageFile != nil {
+		err = cmp.Or(writeReport(context.WithoutCancel(ctx), r.pageFile, r.page, id), err)
+	}
+	if o.web && ctx.Err() == nil {
+		a.stdout.Close() // the next program in a pipeline waits for the end of the result
+		fmt.Fprintln(a.stderr, "millrace: the page stays open until you press Ctrl-C")
+		<-ctx.Done()
+	}
+	return err
+}
+
+// serveRun serves r.page, and prints its link, as soon as the job exists.
+func (a *app) serveRun(r *reporter) (stop func(), err error) {
+	at, err := net.Listen("tcp", defaultWeb) // a known port is easier to forward with ssh
+	if err != nil {
+		at, err = net.Listen("tcp", "127.0.0.1:0")
+	}
+	if err != nil {
+		return nil, failed(fmt.Errorf("--web: %w", err))
+	}
+	server, link := a.webServer(r.page, at)
+	start := sync.OnceFunc(func() {
+		go server.Serve(at) //nolint:errcheck // the job goes on without its page
+		// The link holds a key, so it stays out of the --events file.
+		fmt.Fprintf(r.bar, "millrace: watch the job at %s\n", link)
+	})
+	r.observe = func(client *api.Client, id string) func() {
+		defer start()
+		return r.page.Attach(client, id)
+	}
+	return func() { server.Close(); at.Close() }, nil
+}

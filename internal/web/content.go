@@ -1,0 +1,111 @@
+package web
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/runner/output"
+	"github.com/millrace/millrace/internal/view"
+	"github.com/millrace/millrace/internal/web/page"
+)
+
+// The limits on what is kept for one job's page.
+const (
+	maxTailBytes   = 128 << 10
+	maxLetters     = 20
+	maxRecordBytes = 4 << 10
+)
+
+// tail is the end of a job's program output.
+type tail struct {
+	entries []*pb.LogEntry
+	bytes   int
+	cut     bool // older entries were dropped
+}
+
+func (t *tail) add(entry *pb.LogEntry) {
+	t.entries, t.bytes = append(t.entries, entry), t.bytes+proto.Size(entry)
+	for t.bytes > maxTailBytes && len(t.entries) > 1 {
+		t.entries, t.bytes, t.cut = t.entries[1:], t.bytes-proto.Size(t.entries[0]), true
+	}
+}
+
+// remark returns a line of our own among the program output.
+func remark(format string, args ...any) *pb.LogEntry {
+	return &pb.LogEntry{Time: timestamppb.Now(), Worker: "millrace", Text: fmt.Sprintf(format+"\n", args...)}
+}
+
+func writeEntries(to io.Writer, entries []*pb.LogEntry) error {
+	for _, entry := range entries {
+		if err := view.WriteLogEntry(to, entry); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// letters are a job's first bad records.
+type letters struct {
+	first []*pb.DeadLetter
+	count int64 // the number of letters that the last read expected
+}
+
+// update reads the letters again if the job has new ones to show. After an error it keeps the old ones:
+// the page still has the number of bad records, and their errors.
+func (l *letters) update(ctx context.Context, client *api.Client, job *pb.Job) {
+	next := letters{count: min(job.GetStats().GetCounters().GetRecordsSkipped(), maxLetters)}
+	if job.GetDeadLettersDropped() {
+		*l = next
+	}
+	if next.count == l.count {
+		return
+	}
+	for letter, err := range client.DeadLetters(ctx, job.GetId()) {
+		if api.CodeOf(err) == api.Forbidden {
+			break
+		} else if err != nil {
+			return
+		}
+		if text := letter.GetRecord(); text != "" {
+			api.SetLetterRecord(letter, []byte(api.Clip(text, maxRecordBytes)))
+		} else if binary := letter.GetBinaryRecord(); len(binary) > maxRecordBytes {
+			api.SetLetterRecord(letter, slices.Clone(binary[:maxRecordBytes]))
+		}
+		if next.first = append(next.first, letter); len(next.first) == maxLetters {
+			break
+		}
+	}
+	*l = next
+}
+
+// resultElsewhere says where the workers write a job's result. It returns nil if a client reads the result.
+func resultElsewhere(detail *pb.JobDetail) *page.Result {
+	switch sink := detail.GetSpec().GetSink(); {
+	case sink.GetFiles() != nil:
+		return &page.Result{Note: "The result goes to the folder " + sink.GetFiles().GetFolder() + "."}
+	case sink.GetPostgres() != nil:
+		return &page.Result{Note: "The result goes to a table in PostgreSQL."}
+	case sink.GetKafka() != nil:
+		return &page.Result{Note: "The result goes to Kafka."}
+	}
+	return nil
+}
+
+func resultOf(preview *output.Preview) *page.Result {
+	rows := preview.Rows()
+	result := &page.Result{Columns: rows.Columns, Rows: rows.Values, More: rows.More}
+	switch {
+	case rows.Binary:
+		result.Note = "The result is not text."
+	case len(rows.Values) == 0:
+		result.Note = "The result is empty."
+	}
+	return result
+}

@@ -1,0 +1,163 @@
+package web
+
+import (
+	"context"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/runner/output"
+	"github.com/millrace/millrace/internal/web/page"
+)
+
+// Run is the Source for a job in this process. The job's coordinator stops with the job, so Run keeps
+// its last answer. Call Attach before a Site uses it.
+type Run struct {
+	// Preview must be given to the writer of the job's result.
+	Preview output.Preview
+
+	mu      sync.Mutex // held during a call, so that the coordinator outlives the call
+	id      string
+	client  *api.Client // nil after the job
+	last    *pb.InspectResponse
+	lastErr error
+	letters letters
+
+	outputMu sync.Mutex // programs must not wait for a call
+	output   tail
+}
+
+// Attach shows a job. Call detach before the job's coordinator stops; further calls do nothing.
+func (r *Run) Attach(client *api.Client, id string) (detach func()) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.client, r.id, r.letters = client.AllowStale(), id, letters{}
+	return sync.OnceFunc(func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		ctx, cancel := context.WithTimeout(context.Background(), callWithin)
+		defer cancel()
+		r.last, r.lastErr = inspectAll(ctx, r.ask, &pb.InspectRequest{Jobs: []string{id}, WorkerLists: []*pb.WorkerFilter{{}}})
+		if r.lastErr == nil {
+			r.letters.update(ctx, r.client, r.last.Jobs[0].GetJob())
+		}
+		r.client = nil
+	})
+}
+
+// JobID returns the ID of the latest job, or "" before Attach.
+func (r *Run) JobID() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.id
+}
+
+// AddOutput records the output of one of the job's programs.
+func (r *Run) AddOutput(entry *pb.LogEntry) {
+	r.outputMu.Lock()
+	defer r.outputMu.Unlock()
+	r.output.add(proto.CloneOf(entry))
+}
+
+func (r *Run) entries() []*pb.LogEntry {
+	r.outputMu.Lock()
+	defer r.outputMu.Unlock()
+	if r.output.cut {
+		return append([]*pb.LogEntry{remark("earlier output is not kept; --events FILE saves all of it")}, r.output.entries...)
+	}
+	return slices.Clone(r.output.entries)
+}
+
+// ask calls the coordinator, and hides the buttons that need a cluster.
+func (r *Run) ask(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
+	got, err := r.client.Inspect(ctx, request)
+	if err != nil {
+		return nil, err
+	}
+	got = proto.CloneOf(got)
+	got.Overview.MayOperate = false
+	for _, detail := range got.Jobs {
+		detail.Changeable = !api.Ended(detail.GetJob().GetState())
+	}
+	return got, nil
+}
+
+func (r *Run) inspect(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.client != nil {
+		return r.ask(ctx, request)
+	}
+	if r.lastErr != nil {
+		return nil, r.lastErr
+	}
+	got := &pb.InspectResponse{Overview: r.last.Overview, WorkerLists: slices.Repeat(r.last.WorkerLists, len(request.WorkerLists))}
+	for _, id := range request.Jobs {
+		detail := &pb.JobDetail{}
+		if id == r.id {
+			detail = r.last.Jobs[0]
+		}
+		got.Jobs = append(got.Jobs, detail)
+	}
+	for _, filter := range request.JobLists {
+		list := &pb.ListJobsResponse{}
+		if job := r.last.Jobs[0].GetJob(); selectsEnded(filter, job) {
+			list.Jobs, list.Matching = []*pb.Job{job}, 1
+		}
+		got.JobLists = append(got.JobLists, list)
+	}
+	return got, nil
+}
+
+// selectsEnded reports whether a view's filter selects an ended job.
+func selectsEnded(f *pb.ListJobsRequest, job *pb.Job) bool {
+	switch {
+	case f.Live,
+		f.State != pb.JobState_JOB_STATE_UNSPECIFIED && f.State != job.GetState(),
+		f.WithBadRecords && job.GetStats().GetCounters().GetRecordsSkipped() == 0:
+		return false
+	}
+	return strings.Contains(strings.ToLower(job.GetId()+" "+job.GetTitle()), strings.ToLower(f.Search))
+}
+
+func (r *Run) job(ctx context.Context, detail *pb.JobDetail) page.Job {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	job := detail.GetJob()
+	if job.GetId() != r.id { // an earlier job in the same store
+		return page.Job{Detail: detail}
+	}
+	if r.client != nil {
+		r.letters.update(ctx, r.client, job)
+	}
+	v := page.Job{Detail: detail, Result: resultElsewhere(detail), Output: r.entries(), Letters: r.letters.first}
+	complete := r.client == nil && job.GetState() == pb.JobState_JOB_STATE_DONE
+	if result := resultOf(&r.Preview); v.Result == nil && (complete || len(result.Rows) > 0) {
+		if v.Result = result; !complete {
+			result.Note = "The result is not complete."
+		}
+	}
+	return v
+}
+
+func (r *Run) writeLogs(_ context.Context, to io.Writer, _ string) error {
+	return writeEntries(to, r.entries())
+}
+
+func (r *Run) act(ctx context.Context, a action, name string) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case !a.inRun:
+		return api.Errorf(api.Conflict, "%s works only on a cluster", a.verb)
+	case r.client == nil:
+		return api.Errorf(api.Conflict, "the job has ended")
+	}
+	_, err := a.call(ctx, r.client, name)
+	return err
+}

@@ -124,7 +124,7 @@ var mayImport = map[string][]string{
 	"internal/embedded": append([]string{"internal/origin", "internal/pool/ssh"}, processes...),
 	"internal/origin":   append([]string{"internal/originv1", "internal/pool/ssh"}, processes...),
 
-	"coordinator":     append([]string{"internal/factsv1", "internal/protolist"}, base...),
+	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
 	"internal/engine": {"internal/store", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
@@ -143,6 +143,7 @@ var mayImport = map[string][]string{
 	"internal/factsv1":     {"api"},
 	"internal/originv1":    {"api"},
 	"internal/protolist":   {},
+	"internal/mask":        {"api"},
 	"internal/sqlname":     {},
 	"internal/sqlsecret":   {"internal/location", "api"},
 	"api":                  {"internal/mtls", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs"},

@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/identity"
 )
@@ -58,6 +59,11 @@ func (a Access) allows(ctx context.Context, owned ownership, act action) bool {
 		return true
 	}
 	return slices.ContainsFunc(owned.groups, func(g string) bool { return slices.Contains(caller.Groups, g) })
+}
+
+// allows is Access.allows for a job in the ledger.
+func (l *leader) allows(ctx context.Context, j *state.Job, act action) bool {
+	return l.c.config.Access.allows(ctx, ownershipOf(j.Settings), act)
 }
 
 // permit returns an error unless the caller may perform an action on a job.

@@ -121,23 +121,27 @@ func (l *leader) later(f func()) {
 }
 
 // ask calls f in the owner's goroutine. It returns f's result when all facts so far are durable, or
-// an error when the store fails.
+// an error when the store fails. See allowingStale for the exception.
 func ask[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
-	return answered(ctx, l, l.try, l.dispatcher.Promise, f)
+	return answered(ctx, l, l.try, f)
 }
 
-// query is ask for a call that changes nothing. If the caller allows a stale answer, query returns
-// f's result at once, and writes no log entry.
-func query[T any](ctx context.Context, l *leader, allowStale bool, f func() (T, error)) (T, error) {
-	if allowStale {
-		return answered(ctx, l, l.try, func(reply func()) { reply() }, f)
-	}
-	return ask(ctx, l, f)
+type staleKey struct{}
+
+// allowingStale returns the context for a call that changes nothing. If its caller allows stale
+// answers, the call writes no log entry, and waits for none.
+func allowingStale(ctx context.Context, allowed bool) context.Context {
+	return context.WithValue(ctx, staleKey{}, allowed)
+}
+
+func allowsStale(ctx context.Context) bool {
+	allowed, _ := ctx.Value(staleKey{}).(bool)
+	return allowed
 }
 
 // askAgain is ask for a stream that is already admitted. It waits if the inbox is full.
 func askAgain[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
-	return answered(ctx, l, l.post, l.dispatcher.Promise, f)
+	return answered(ctx, l, l.post, f)
 }
 
 // askLeader finds the leader and calls ask. It is for calls that name no job.
@@ -159,8 +163,8 @@ func askJob[T any](ctx context.Context, l *leader, id plan.JobID, f func(*state.
 	})
 }
 
-// answered has the owner call f. Send queues the call, and schedule decides when the reply may leave.
-func answered[T any](ctx context.Context, l *leader, send func(context.Context, func()) error, schedule func(reply func()), f func() (T, error)) (T, error) {
+// answered has the owner call f. Send queues the call.
+func answered[T any](ctx context.Context, l *leader, send func(context.Context, func()) error, f func() (T, error)) (T, error) {
 	var none, value T
 	var refusal error
 	up := l.uptime.Load().ctx
@@ -171,9 +175,14 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 	queueing, stop := during(ctx, up)
 	defer stop()
 	err := send(queueing, func() {
-		if up.Err() == nil {
-			value, refusal = f()
-			schedule(func() { close(replied) })
+		if up.Err() != nil {
+			return
+		}
+		value, refusal = f()
+		if allowsStale(ctx) {
+			close(replied)
+		} else {
+			l.dispatcher.Promise(func() { close(replied) })
 		}
 	})
 	if err != nil {

@@ -43,6 +43,8 @@ type Config struct {
 	Lasting bool
 	// Secured marks the log as that of a cluster with certificates.
 	Secured bool
+	// CertificateExpires returns the end of this coordinator's certificate. It is nil without TLS.
+	CertificateExpires func() time.Time
 	// Address is this coordinator's advertised address, of at most 255 bytes. Lasting needs it.
 	Address string
 	// Peers are the options for dialling another coordinator.

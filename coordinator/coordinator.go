@@ -106,6 +106,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	services := c.admit.Guard(server)
 	pb.RegisterJobServiceServer(services, &jobService{c: c})
 	pb.RegisterFleetServiceServer(services, &fleetService{c: c})
+	pb.RegisterInspectServiceServer(services, &inspectService{c: c})
 	pb.RegisterWorkerServiceServer(services, c.WorkerService())
 	services.RegisterService(&flight.Desc, &flightService{c: c})
 	remote.Register(services, c.config.Store, c.permitObject)

@@ -39,7 +39,7 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 	if err != nil {
 		return nil, err
 	}
-	return query(ctx, l, r.GetAllowStale(), func() (*pb.ListWorkersResponse, error) {
+	return ask(allowingStale(ctx, r.GetAllowStale()), l, func() (*pb.ListWorkersResponse, error) {
 		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools()}
 		for _, v := range l.ledger.Workers(l.now) {
 			list.Workers = append(list.Workers, l.worker(v))

@@ -324,7 +324,8 @@ func FuzzHostileWorker(f *testing.F) {
 		for len(h.choices) > 0 {
 			h.act()
 		}
-		for _, v := range h.ledger.Jobs(100, func(*state.Job) bool { return true }, h.now) {
+		for _, j := range h.ledger.State().Jobs {
+			v, _ := h.ledger.Job(j.ID, h.now)
 			wire.Job(v, fmt.Sprint(v.ID))
 			wire.Explained(v, h.ledger.Explain(v.ID))
 			wire.Running(v.Plan, h.ledger.Leases(v.ID, maxRunning, h.now))

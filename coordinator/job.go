@@ -198,6 +198,7 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 	l.chores.cleanUp(e)
 	l.logger.Info("job forgotten", "job", l.names.name(e.Job))
 	l.jobOwners.Delete(e.Job)
+	l.jobSecrets.Delete(e.Job)
 	l.releaseAll(e.Job)
 	if j := l.jobs[e.Job]; j != nil {
 		l.announceEnd(j)

@@ -12,11 +12,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/sqlsecret"
 )
 
@@ -215,44 +215,16 @@ func (l *leader) refusal(a *ledger.Answer, key string) error {
 
 // GetJob returns the state of a job.
 func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
+	ctx = allowingStale(ctx, r.GetAllowStale())
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
 	if err != nil {
 		return nil, err
 	}
-	view, err := query(ctx, l, r.GetAllowStale(), func() (func() *pb.Job, error) { return l.namedView(id) })
+	view, err := ask(ctx, l, func() (func() *pb.Job, error) { return l.namedView(id) })
 	if err != nil {
 		return nil, err
 	}
 	return &pb.GetJobResponse{Job: view()}, nil
-}
-
-// ListJobs lists jobs, newest first.
-func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
-	if r.GetLimit() > maxListed {
-		return nil, api.Errorf(api.Invalid, "the limit is %d; at most %d jobs are listed", r.GetLimit(), maxListed)
-	}
-	match := func(j *state.Job) bool {
-		return (!r.GetLive() || !j.Phase.Over()) && (r.GetUser() == "" || r.GetUser() == j.Settings.User) &&
-			(!r.GetChangeable() || s.c.config.Access.allows(ctx, ownershipOf(j.Settings), toChange))
-	}
-	l, err := s.c.leading(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return query(ctx, l, r.GetAllowStale(), func() (*pb.ListJobsResponse, error) {
-		list := &pb.ListJobsResponse{}
-		for _, v := range l.ledger.Jobs(int(cmp.Or(r.GetLimit(), defaultListed)), match, l.now) {
-			view := wire.Job(v, l.names.name(v.ID))
-			if !s.c.config.Access.allows(ctx, ownershipOf(v.Settings), toRead) {
-				view = publicView(view)
-			}
-			if view.Failure != nil {
-				view.Failure.Call = nil // the arguments of maxListed jobs could exceed api.MaxMessageBytes
-			}
-			list.Jobs = append(list.Jobs, view)
-		}
-		return list, nil
-	})
 }
 
 // WatchJob streams the state of a job, now and after every change.
@@ -314,13 +286,14 @@ func (s *jobService) order(ctx context.Context, name string, event func(plan.Job
 
 // ExplainJob returns a job's plan, and the reasons why it waits.
 func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*pb.ExplainJobResponse, error) {
+	ctx = allowingStale(ctx, r.GetAllowStale())
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
 	if err != nil {
 		return nil, err
 	}
 	var list *pb.FileList
 	var running []why.Lease
-	explained, err := query(ctx, l, r.GetAllowStale(), func() (*pb.ExplainJobResponse, error) {
+	explained, err := ask(ctx, l, func() (*pb.ExplainJobResponse, error) {
 		v, ok := l.ledger.Job(id, l.now)
 		if !ok {
 			return nil, l.unknown(id)
@@ -339,26 +312,30 @@ func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*
 	if list != nil {
 		s.c.nameFiles(ctx, explained, list, running)
 	}
-	explained.Plan = wire.WithoutSecrets(explained.GetPlan())
+	explained.Plan = mask.Message(nil, explained.GetPlan()) // explanations end up in logs and bug reports
 	return explained, nil
 }
 
 // ReadResult streams the result of a job without a file sink.
 func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
-	l, id, err := s.c.jobOf(stream.Context(), r.GetId(), toTake)
+	ctx := allowingStale(stream.Context(), r.GetAllowStale())
+	l, id, err := s.c.jobOf(ctx, r.GetId(), toTake)
 	if err != nil {
 		return err
 	}
-	return l.read(stream.Context(), id, r, &messages{stream: stream})
+	return l.read(ctx, id, r, &messages{stream: stream})
 }
 
 // ReadDeadLetters streams the records that a job has set aside.
 func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
-	l, id, err := s.c.jobOf(stream.Context(), r.GetId(), toRead)
+	ctx := allowingStale(stream.Context(), r.GetAllowStale())
+	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
 	if err != nil {
 		return err
 	}
-	return l.subscribe(stream.Context(), id, l.readers, func(ctx context.Context, _ *subscriber) error { return l.letters(ctx, id, r.Version, stream) })
+	return l.subscribe(ctx, id, l.readers, func(ctx context.Context, _ *subscriber) error {
+		return l.letters(ctx, id, r.Version, forDisplay(ctx, l, id, stream.Send))
+	})
 }
 
 // DropDeadLetters deletes a job's dead letters.

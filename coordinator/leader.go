@@ -24,16 +24,17 @@ import (
 // leader is the state of one term. Any goroutine may use the first group of fields, and the
 // budgets. The others belong to the owner.
 type leader struct {
-	c         *Coordinator
-	logger    *slog.Logger
-	ctx       context.Context // ends with the term; its cause is the error for calls
-	end       context.CancelCauseFunc
-	names     jobNames
-	jobOwners sync.Map // the ownership of each plan.JobID
-	chores    *chores
-	fence     plan.Fence // the log and the term, without a lease
-	logName   gossip.LogName
-	uptime    atomic.Pointer[uptime]
+	c          *Coordinator
+	logger     *slog.Logger
+	ctx        context.Context // ends with the term; its cause is the error for calls
+	end        context.CancelCauseFunc
+	names      jobNames
+	jobOwners  sync.Map // the ownership of each plan.JobID
+	jobSecrets sync.Map // the mask.Secrets of each plan.JobID that a page has shown
+	chores     *chores
+	fence      plan.Fence // the log and the term, without a lease
+	logName    gossip.LogName
+	uptime     atomic.Pointer[uptime]
 
 	ledger *ledger.Ledger
 	now    plan.Time // the ledger's time
@@ -47,6 +48,7 @@ type leader struct {
 	arriving *session   // the session whose attach the ledger is handling
 	dirty    []*session // the sessions with unsent orders
 	fleet    workerTable
+	history  usageHistory
 	refusals connlimit.LogLimit       // a refused worker keeps retrying
 	members  map[string]gossip.Member // shared with the owner
 

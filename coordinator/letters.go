@@ -6,7 +6,6 @@ import (
 	"hash/fnv"
 	"slices"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
@@ -25,7 +24,7 @@ type letterReading struct {
 	at      plan.Position // the end of the parts found so far
 	end     plan.Position // the end of the read
 	gone    cut.Set       // letters that were retried
-	stream  grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]
+	deliver func(*pb.ReadDeadLettersResponse) error
 
 	waiting *pb.ReadDeadLettersResponse
 	bytes   int // the size of waiting
@@ -39,8 +38,8 @@ type letterPart struct {
 }
 
 // letters streams a job's dead letters. Version is nil unless the client resumes a read.
-func (l *leader) letters(ctx context.Context, id plan.JobID, version *uint64, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
-	r := &letterReading{l: l, id: id, version: version, stream: stream, waiting: &pb.ReadDeadLettersResponse{}}
+func (l *leader) letters(ctx context.Context, id plan.JobID, version *uint64, deliver func(*pb.ReadDeadLettersResponse) error) error {
+	r := &letterReading{l: l, id: id, version: version, deliver: deliver, waiting: &pb.ReadDeadLettersResponse{}}
 	r.buffer = l.c.newFrameBuffer(ctx)
 	defer r.buffer.close()
 	parts, err := askJob(ctx, l, id, func(sj *state.Job) ([]letterPart, error) {
@@ -134,7 +133,7 @@ func (r *letterReading) send() error {
 		return nil
 	}
 	r.waiting.Version = *r.version
-	err := r.stream.Send(r.waiting)
+	err := r.deliver(r.waiting)
 	r.waiting, r.bytes = &pb.ReadDeadLettersResponse{}, 0
 	return err
 }

@@ -24,12 +24,13 @@ const maxLogPage = 1 << 20
 
 // ReadLogs streams the standard error of a job's programs.
 func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreamingServer[pb.ReadLogsResponse]) error {
-	l, id, err := s.c.jobOf(stream.Context(), r.GetId(), toRead)
+	ctx := allowingStale(stream.Context(), r.GetAllowStale())
+	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
 	if err != nil {
 		return err
 	}
-	return l.subscribe(stream.Context(), id, l.readers, func(ctx context.Context, w *subscriber) error {
-		return l.readLogs(ctx, id, w, r.GetFollow(), stream.Send)
+	return l.subscribe(ctx, id, l.readers, func(ctx context.Context, w *subscriber) error {
+		return l.readLogs(ctx, id, w, r.GetFollow(), forDisplay(ctx, l, id, stream.Send))
 	})
 }
 

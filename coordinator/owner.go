@@ -70,6 +70,8 @@ func (o *owner) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	measuring := time.NewTicker(measureEvery)
+	defer measuring.Stop()
 	for {
 		select {
 		case k := <-o.c.inbox:
@@ -78,6 +80,10 @@ func (o *owner) run(ctx context.Context) error {
 			if o.leader != nil {
 				o.leader.tick()
 				o.leader.step(ledger.Ticked{})
+			}
+		case <-measuring.C:
+			if o.leader != nil {
+				o.leader.measure()
 			}
 		case <-news:
 			if err := o.follow(); err != nil {

@@ -23,7 +23,7 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 		return nil, err
 	}
 	const allowStale = true // a report is not logged, and the next one corrects its answer
-	return query(ctx, l, allowStale, func() (*pb.ReportPoolResponse, error) {
+	return ask(allowingStale(ctx, allowStale), l, func() (*pb.ReportPoolResponse, error) {
 		if l.step(ledger.PoolReported{Pool: clippedPool(r.Pool), Ends: r.Ends}).Code == ledger.AnswerFull {
 			return nil, api.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
 		}

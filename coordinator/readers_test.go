@@ -250,14 +250,6 @@ func TestRemovedLogsEndTheirReadWithAnError(t *testing.T) {
 func TestStaleReadsWriteNoLogEntry(t *testing.T) {
 	inWorld(t, lasting(store.NewMemory(), one), func(w *world) {
 		id := w.submit("").GetId()
-		entries := func() (n int) {
-			synctest.Wait()
-			for _, err := range w.store.List(w.ctx, "log/", "") {
-				w.must(err)
-				n++
-			}
-			return n
-		}
 		for name, read := range map[string]func(*api.Client) (any, error){
 			"Get":     func(c *api.Client) (any, error) { return c.Get(w.ctx, id) },
 			"List":    func(c *api.Client) (any, error) { return c.List(w.ctx, 0) },
@@ -266,10 +258,10 @@ func TestStaleReadsWriteNoLogEntry(t *testing.T) {
 			"Fleet":   func(c *api.Client) (any, error) { return c.Fleet(w.ctx) },
 		} {
 			for client, want := range map[*api.Client]int{w.client: 1, w.client.AllowStale(): 0} {
-				before := entries()
+				before := w.logEntries()
 				_, err := read(client)
 				w.must(err)
-				if got := entries() - before; got != want {
+				if got := w.logEntries() - before; got != want {
 					t.Errorf("%s wrote %d log entries, want %d", name, got, want)
 				}
 			}

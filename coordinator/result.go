@@ -52,6 +52,7 @@ type reading struct {
 	id plan.JobID
 	to resultWriter
 
+	peeks   bool          // a stale read, which leaves a read-once result to its reader
 	version *uint64       // the job's Basis when the client got its first header; nil before
 	opened  bool          // at and skip are set; belongs to the owner
 	at      plan.Position // the end of the parts found so far
@@ -87,7 +88,7 @@ type found struct {
 
 // read writes the result of a job, from the position in the request.
 func (l *leader) read(ctx context.Context, id plan.JobID, from *pb.ReadResultRequest, to resultWriter) error {
-	r := &reading{l: l, id: id, to: to, version: from.Version, skip: int64(min(from.GetSkipOutputs(), 1<<62)), buffer: l.c.newFrameBuffer(ctx)}
+	r := &reading{l: l, id: id, to: to, peeks: allowsStale(ctx), version: from.Version, skip: int64(min(from.GetSkipOutputs(), 1<<62)), buffer: l.c.newFrameBuffer(ctx)}
 	return l.subscribe(ctx, id, l.readers, r.run)
 }
 
@@ -184,7 +185,7 @@ func (r *reading) find() (found, error) {
 	if err := r.open(sj); err != nil {
 		return found{}, err
 	}
-	f := found{once: sj.Settings.Once}
+	f := found{once: sj.Settings.Once && !r.peeks}
 	if !r.headed {
 		f.header = &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: sj.Plan.ResultColumns, Version: sj.Basis}
 		f.kind = sj.StagePlan(sj.ResultStage()).Output

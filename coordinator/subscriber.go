@@ -36,14 +36,14 @@ func (s *subscriber) wait(ctx context.Context) error {
 
 // subscribe runs the parts of a client's stream about a job, as host does. The stream counts against
 // its caller's share of a budget. The owner adds the subscriber before it serves any call of a part.
-// A stream in the budget of readers delays the job's expiry.
+// A stream in the budget of readers delays the job's expiry, unless it is a stale read.
 func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error) error {
 	caller := admission.Caller(stream)
 	if !budget.Try(caller, 1) {
 		return budget.Full()
 	}
 	defer budget.Give(caller, 1)
-	s := &subscriber{changed: make(chan struct{}, 1), ended: make(chan struct{}, 1), reads: budget == l.readers}
+	s := &subscriber{changed: make(chan struct{}, 1), ended: make(chan struct{}, 1), reads: budget == l.readers && !allowsStale(stream)}
 	up := l.uptime.Load().ctx
 	if up.Err() != nil {
 		return clientError(context.Cause(up))

@@ -14,6 +14,7 @@ import (
 // roles lists the roles that may call each method. It applies only with TLS.
 var roles = table(
 	service{pb.JobService_ServiceDesc, users},
+	service{pb.InspectService_ServiceDesc, users},
 	service{pb.FleetService_ServiceDesc, []identity.Role{identity.Operator}},
 	service{pb.WorkerService_ServiceDesc, []identity.Role{identity.Worker}},
 	service{pb.StoreService_ServiceDesc, []identity.Role{identity.Worker}},

@@ -23,21 +23,6 @@ func (l *Ledger) Job(id plan.JobID, at plan.Time) (why.Job, bool) {
 	return l.view(sj, max(at, l.now)), true
 }
 
-// Jobs returns at most limit jobs that match, newest first.
-func (l *Ledger) Jobs(limit int, match func(*state.Job) bool, at plan.Time) []why.Job {
-	var list []why.Job
-	for _, sj := range slices.Backward(l.state.Jobs) {
-		if len(list) == limit {
-			break
-		}
-		if !match(sj) {
-			continue
-		}
-		list = append(list, l.view(sj, max(at, l.now)))
-	}
-	return list
-}
-
 func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	v := why.Job{Job: sj, Stats: why.StatsOf(sj, at), Skew: l.state.Skew}
 	if sj.Phase.Over() {

@@ -65,6 +65,31 @@ func recvError[T any](stream interface{ Recv() (T, error) }, err error) error {
 	return err
 }
 
+// rights are what a user may do with a job, and with workers.
+type rights struct{ read, change, operate bool }
+
+// checkInspect compares a page's view of a catJob with the user's rights.
+func checkInspect(t *testing.T, client *api.Client, id string, want rights) {
+	t.Helper()
+	answer, err := client.Inspect(testContext(t), &pb.InspectRequest{Jobs: []string{id}, JobLists: []*pb.ListJobsRequest{{Search: id}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := (rights{answer.Jobs[0].Spec != nil, answer.Jobs[0].Changeable, answer.Overview.MayOperate}); got != want {
+		t.Errorf("got the rights %+v, want %+v", got, want)
+	}
+	if title := answer.JobLists[0].Jobs[0].Title; (title != "") != want.read {
+		t.Errorf("with the rights %+v, the list has the title %q", want, title)
+	}
+	found, err := client.Find(testContext(t), &pb.ListJobsRequest{Search: "cat"})
+	if err != nil || (len(found) > 0) != (want.read || strings.Contains(id, "cat")) {
+		t.Errorf("with the rights %+v, a search for the title finds %v, %v", want, found, err)
+	}
+	if a := answer.Overview.Attention; len(a) == 0 || !strings.Contains(a[0].Text, "certificate") {
+		t.Errorf("got %v, want a warning of the certificate that lasts an hour", a)
+	}
+}
+
 // A job belongs to its submitter. Other users can list it, and --access decides what else they may do.
 func TestAccessToAnotherUsersJob(t *testing.T) {
 	for _, access := range []coordinator.Access{coordinator.AccessOwn, coordinator.AccessRead, coordinator.AccessAll} {
@@ -105,6 +130,7 @@ func TestAccessToAnotherUsersJob(t *testing.T) {
 			for action, call := range changes {
 				checkAccess(t, access, user, action, call(), own || access == coordinator.AccessAll)
 			}
+			checkInspect(t, client, id, rights{own || access != coordinator.AccessOwn, own || access == coordinator.AccessAll, user == "olga"})
 			listed, err := client.List(ctx, 0)
 			if err != nil || listed[len(listed)-1].GetId() != id || (listed[len(listed)-1].GetStats() != nil) != (own || access != coordinator.AccessOwn) {
 				t.Errorf("%s: %s lists %v, %v", access, user, listed, err)

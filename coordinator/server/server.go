@@ -246,6 +246,7 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 	}
 	keeper.LogTo(s.config.Logger)
 	s.keeper, s.config.Coordinator.Bans = keeper, keeper.Bans()
+	s.config.Coordinator.CertificateExpires = keeper.Expires
 	var signer *identity.Signer
 	if s.config.CAKey != "" {
 		if signer, err = keeper.Signer(s.config.CAKey, s.config.CertValid); err != nil {

@@ -5,10 +5,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protopath"
-	"google.golang.org/protobuf/reflect/protorange"
-	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -21,7 +17,7 @@ const MaxShown = 100
 
 // Explained returns a job's plan, the reasons why it waits, and its batch sizes.
 func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
-	m := &pb.ExplainJobResponse{Cutting: cutting(v)}
+	m := &pb.ExplainJobResponse{Cutting: cutting(v), Waiting: Waiting(waits)}
 	if v.Plan != nil {
 		m.Fragments = int64(v.Fragments)
 		m.Plan = shown(v.Plan)
@@ -30,27 +26,15 @@ func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
 			m.Fragments, m.Plan.Fragments, m.Cutting = int64(len(inputs)), inputs[:min(len(inputs), MaxShown)], nil
 		}
 	}
-	for _, w := range waits {
-		m.Waiting = append(m.Waiting, sentence(w.String()))
-	}
 	return m
 }
 
-// WithoutSecrets returns a copy of a plan that hides the values of environment variables. They are
-// often passwords, and explanations end up in logs and bug reports. The plan may be nil.
-func WithoutSecrets(p *pb.Plan) *pb.Plan {
-	p = proto.CloneOf(p)
-	_ = protorange.Range(p.ProtoReflect(), func(path protopath.Values) error { // only this function could fail
-		if m, ok := path.Index(-1).Value.Interface().(protoreflect.Message); ok {
-			if options, ok := m.Interface().(interface{ GetEnv() map[string]string }); ok {
-				for name := range options.GetEnv() {
-					options.GetEnv()[name] = "(hidden)"
-				}
-			}
-		}
-		return nil
-	})
-	return p
+// Waiting returns a sentence for each reason why a job waits.
+func Waiting(waits []why.Reason) (sentences []string) {
+	for _, w := range waits {
+		sentences = append(sentences, sentence(w.String()))
+	}
+	return sentences
 }
 
 // followed returns a fragment with only a name for each input of a stream. A shortened spec has no

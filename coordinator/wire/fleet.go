@@ -1,6 +1,9 @@
 package wire
 
 import (
+	"cmp"
+	"strings"
+
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -42,4 +45,20 @@ func timestampOrNil(t plan.Time, skew plan.Duration) *timestamppb.Timestamp {
 		return nil
 	}
 	return Timestamp(t.Add(skew))
+}
+
+// MatchingWorkers returns the workers that have a filter's state and text. It ignores Skip.
+func MatchingWorkers(all []*pb.Worker, filter *pb.WorkerFilter) (matching []*pb.Worker) {
+	search := strings.ToLower(filter.GetSearch())
+	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
+	for _, w := range all {
+		found := contains(w.Name) || contains(w.Zone)
+		for name, value := range w.Labels {
+			found = found || contains(name+"="+value)
+		}
+		if found && w.State == cmp.Or(filter.GetState(), w.State) {
+			matching = append(matching, w)
+		}
+	}
+	return matching
 }

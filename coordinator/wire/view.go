@@ -38,6 +38,8 @@ func Job(v why.Job, id string) *pb.Job {
 	j := &pb.Job{
 		Id:        id,
 		Name:      string(name),
+		Title:     Title(v.Job),
+		Follows:   v.Settings.Stream,
 		State:     pb.JobState(v.Phase),
 		Paused:    v.Paused,
 		Uploading: v.Uploading,

@@ -1,10 +1,14 @@
 package cli
 
 import (
+	"fmt"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -20,14 +24,21 @@ func (a *app) listCommand() *cobra.Command {
 	}
 	o := addClientFlags(cmd)
 	limit := cmd.Flags().IntP("limit", "n", 100, "list at most `N` jobs, up to 1000")
-	user := cmd.Flags().String("user", "", "list only the jobs of the user with this `name`")
-	live := cmd.Flags().Bool("live", false, "list only jobs that have not ended")
+	filter, flags := &pb.ListJobsRequest{}, cmd.Flags()
+	flags.StringVar(&filter.User, "user", "", "list only the jobs of the user with this `name`")
+	flags.BoolVar(&filter.Live, "live", false, "list only jobs that have not ended")
+	flags.BoolVar(&filter.Ended, "ended", false, "list only jobs that have ended")
+	flags.Var(stateFlag[pb.JobState]{&filter.State}, "state", "list only jobs in this `state`, such as failed")
+	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user")
+	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have set bad records aside")
+	flags.Uint32Var(&filter.Skip, "skip", 0, "leave out the newest `N` jobs that match")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if *limit < 1 || *limit > maxListed {
 			return usage("--limit is %d, but must be from 1 to 1000", *limit)
 		}
+		filter.Limit = uint32(*limit)
 		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
-			jobs, err := conn.Find(cmd.Context(), &pb.ListJobsRequest{Limit: uint32(*limit), User: *user, Live: *live})
+			jobs, err := conn.Find(cmd.Context(), filter)
 			if err != nil {
 				return conn.callError(cmd.Context(), err)
 			}
@@ -38,4 +49,28 @@ func (a *app) listCommand() *cobra.Command {
 		})
 	}
 	return cmd
+}
+
+// stateFlag is a flag whose value is the state of a job or a worker.
+type stateFlag[S interface {
+	~int32
+	protoreflect.Enum
+}] struct{ state *S }
+
+// String returns the state's name.
+func (f stateFlag[S]) String() string { return api.ShortName(*f.state) }
+
+// Type names the kind of value.
+func (f stateFlag[S]) Type() string { return "string" }
+
+// Set parses a state's name.
+func (f stateFlag[S]) Set(name string) error {
+	states := (*f.state).Descriptor()
+	for i := range states.Values().Len() {
+		if state := S(states.Values().Get(i).Number()); strings.EqualFold(api.ShortName(state), name) {
+			*f.state = state
+			return nil
+		}
+	}
+	return fmt.Errorf("use one of %s", strings.Join(api.ShortNames(states), ", "))
 }

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -36,14 +37,19 @@ A second table lists the pools of millrace up, and why their workers wait.`,
 	flags.StringToStringVarP(&kind.Labels, "label", "l", nil, "with --wanted: count workers that have this label, `name=value` (repeatable)")
 	cmd.Flag("label").DefValue = ""
 	flags.Uint32Var(&kind.Slots, "slots", 0, "with --wanted: a new worker has `n` slots (default: like the latest worker)")
+	filter := &pb.WorkerFilter{}
+	flags.Var(stateFlag[pb.WorkerState]{&filter.State}, "state", "list only workers in this `state`")
+	flags.StringVar(&filter.Search, "search", "", "list only workers with this `text` in their name, zone or labels")
 	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		if !*wanted && (flags.Changed("label") || flags.Changed("slots")) {
 			return usage("--label and --slots describe the workers that --wanted counts; add --wanted")
 		}
 		fleet, err := conn.FleetFor(ctx, kind)
-		switch {
-		case err != nil:
+		if err != nil {
 			return conn.callError(ctx, err)
+		}
+		fleet.Workers = wire.MatchingWorkers(fleet.Workers, filter)
+		switch {
 		case a.json:
 			return a.printJSON(fleet)
 		case *wanted:

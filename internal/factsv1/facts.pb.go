@@ -841,7 +841,9 @@ type Settings struct {
 	// Set if the large fields of the spec and the list of uploads are in the store.
 	Overflow *StoredSpec `protobuf:"bytes,20,opt,name=overflow" json:"overflow,omitempty"`
 	// With `once`: the result is deleted only when it exceeds this size. Until then the job can be retried.
-	RetainBytes   int64 `protobuf:"varint,30,opt,name=retain_bytes,json=retainBytes" json:"retain_bytes,omitempty"`
+	RetainBytes int64 `protobuf:"varint,30,opt,name=retain_bytes,json=retainBytes" json:"retain_bytes,omitempty"`
+	// The title of a job without a name. Lists can't take it from a spec that is in the store.
+	Summary       string `protobuf:"bytes,31,opt,name=summary" json:"summary,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1021,6 +1023,13 @@ func (x *Settings) GetRetainBytes() int64 {
 		return x.RetainBytes
 	}
 	return 0
+}
+
+func (x *Settings) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
 }
 
 // Allowance is a number of records, or a share of all.
@@ -2402,7 +2411,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xac\x06\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xc6\x06\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
@@ -2425,7 +2434,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\breplaces\x18\x12 \x01(\x04R\breplaces\x12\x16\n" +
 	"\x06writer\x18\x13 \x01(\x04R\x06writer\x129\n" +
 	"\boverflow\x18\x14 \x01(\v2\x1d.millrace.facts.v1.StoredSpecR\boverflow\x12!\n" +
-	"\fretain_bytes\x18\x1e \x01(\x03R\vretainBytes\x1a9\n" +
+	"\fretain_bytes\x18\x1e \x01(\x03R\vretainBytes\x12\x18\n" +
+	"\asummary\x18\x1f \x01(\tR\asummary\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +

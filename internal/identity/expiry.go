@@ -7,8 +7,8 @@ import (
 )
 
 const (
-	// warnBefore is how long before its certificate expires a keeper starts to warn.
-	warnBefore = 24 * time.Hour
+	// WarnBefore is how long before its certificate expires a keeper starts to warn.
+	WarnBefore = 24 * time.Hour
 	// expiryCheckInterval is how often the keeper checks, and repeats the warning.
 	expiryCheckInterval = time.Hour
 )
@@ -38,7 +38,7 @@ func (k *Keeper) warnExpiry(now time.Time) {
 	switch {
 	case left <= 0:
 		warn("own certificate has expired, and new connections fail")
-	case left <= warnBefore && !mtls.PeerOf(own).Has(Newcomer): // a token is about to be exchanged anyway
+	case left <= WarnBefore && !mtls.PeerOf(own).Has(Newcomer): // a token is about to be exchanged anyway
 		warn("own certificate expires soon")
 		next = min(next, left+time.Second)
 	}

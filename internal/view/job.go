@@ -1,6 +1,7 @@
 package view
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"maps"
@@ -40,7 +41,7 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 			batches, records, retries = Grouped(stats.GetBatchesDone()), Grouped(stats.GetCounters().GetRecordsIn()), Grouped(stats.GetRetries())
 			elapsed = Duration(stats.GetElapsed().AsDuration())
 		}
-		t.Add(job.GetId(), job.GetName(), job.GetUser(), JobState(job), percent(stats), batches, records, retries, elapsed,
+		t.Add(job.GetId(), cmp.Or(job.GetName(), job.GetTitle()), job.GetUser(), JobState(job), percent(stats), batches, records, retries, elapsed,
 			ago(job.GetSubmitted().AsTime(), now))
 	}
 	return t

@@ -1,0 +1,172 @@
+package coordinator
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/mask"
+)
+
+// Limits of an answer.
+const (
+	maxRows         = 100    // jobs or workers in a list
+	maxRunningShown = 20     // running batches of a job
+	rowBytes        = 700    // one job or worker in a list
+	partBytes       = 20_000 // a job's status, its spec, or its batches and waits
+)
+
+// inspectService implements the call of pages and monitors.
+type inspectService struct {
+	pb.UnimplementedInspectServiceServer
+	c *Coordinator
+}
+
+// inspection is one call of Inspect. The owner collects the answers. Masking and shortening take
+// longer and may read the store, so they follow in the call's own goroutine.
+type inspection struct {
+	*leader
+	call      context.Context
+	workers   []*pb.Worker
+	finishing []func()
+
+	certificateEnd time.Time // zero without TLS
+}
+
+func (in *inspection) afterwards(f func()) { in.finishing = append(in.finishing, f) }
+
+// Inspect answers from the leader's memory.
+func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
+	if n := max(len(r.GetJobs()), len(r.GetJobLists()), len(r.GetWorkerLists())); n > api.MaxQuestions {
+		return nil, api.Errorf(api.Invalid, "the request has %d questions of one kind; at most %d are allowed", n, api.MaxQuestions)
+	}
+	l, err := s.c.leading(ctx)
+	if err != nil {
+		return nil, err
+	}
+	in := &inspection{leader: l, call: ctx}
+	if expires := s.c.config.CertificateExpires; expires != nil { // it may read a file
+		in.certificateEnd = expires()
+	}
+	answer, err := ask(allowingStale(ctx, true), l, func() (*pb.InspectResponse, error) { return in.collect(r), nil })
+	if err != nil {
+		return nil, err
+	}
+	for _, finish := range in.finishing {
+		finish()
+	}
+	for _, filter := range r.GetWorkerLists() {
+		answer.WorkerLists = append(answer.WorkerLists, workerList(in.workers, filter))
+	}
+	return answer, nil
+}
+
+func (in *inspection) collect(r *pb.InspectRequest) *pb.InspectResponse {
+	for _, v := range in.ledger.Workers(in.now) {
+		if len(r.GetWorkerLists()) > 0 || needsAttention(v.State) {
+			in.workers = append(in.workers, in.worker(v))
+		}
+	}
+	answer := &pb.InspectResponse{Overview: in.overview()}
+	for _, name := range r.GetJobs() {
+		answer.Jobs = append(answer.Jobs, in.detail(name))
+	}
+	for _, filter := range r.GetJobLists() {
+		answer.JobLists = append(answer.JobLists, in.jobList(filter))
+	}
+	return answer
+}
+
+// detail describes a job. It is empty if the job is unknown, or the caller may not read it.
+func (in *inspection) detail(name string) *pb.JobDetail {
+	shown := &pb.JobDetail{}
+	id, err := in.names.number(name)
+	v, known := in.ledger.Job(id, in.now)
+	if err != nil || !known || !in.allows(in.call, v.Job, toRead) {
+		return shown
+	}
+	shown.Changeable = in.allows(in.call, v.Job, toChange)
+	view, _ := in.namedView(id) // the job is known
+	work, leases := in.ledger.Detail(id, in.now), in.ledger.Leases(id, maxRunningShown, in.now)
+	batches := &pb.JobDetail{Running: wire.Running(v.Plan, leases), Waiting: wire.Waiting(in.ledger.Explain(id))}
+	ref, files := specRefOf(v.Job), wire.FileList(v.Plan)
+	in.afterwards(func() {
+		spec, err := in.readSpec(in.call, ref)
+		if err != nil {
+			shown.Job = withoutTexts(view())
+			return
+		}
+		if files != nil {
+			in.c.nameRunning(in.call, batches.Running, files, leases)
+		}
+		secrets, job := mask.Of(spec), view()
+		if job.Failure != nil {
+			job.Failure.Call = nil // only Python can read it
+		}
+		shown.Job, _ = mask.Excerpt(secrets, job, partBytes)
+		shown.Spec, shown.SpecShortened = mask.Excerpt(secrets, spec, partBytes)
+		shown.Timeline, work.Timeline = work.Timeline, nil // it is large, and has no text of the job
+		batches, _ = mask.Excerpt(secrets, batches, partBytes)
+		proto.Merge(shown, batches)
+		proto.Merge(shown, mask.Message(secrets, work))
+	})
+	return shown
+}
+
+// withoutTexts returns the fields of a job that can be shown while its secrets can't be read.
+func withoutTexts(j *pb.Job) *pb.Job {
+	safe := publicView(j)
+	safe.Title, safe.Paused, safe.Uploading = j.Title, j.Paused, j.Uploading
+	return safe
+}
+
+func (in *inspection) jobList(filter *pb.ListJobsRequest) *pb.ListJobsResponse {
+	jobs, matching := in.findJobs(in.call, filter, maxRows)
+	list := &pb.ListJobsResponse{Matching: matching, Jobs: make([]*pb.Job, len(jobs))}
+	for i, j := range jobs {
+		view, ref := in.listed(in.call, j), specRefOf(j)
+		in.afterwards(func() { list.Jobs[i] = in.row(view, ref) })
+	}
+	return list
+}
+
+// row shortens a job for a list.
+func (in *inspection) row(j *pb.Job, ref specRef) *pb.Job {
+	secrets, err := in.secretsOf(in.call, ref)
+	if err != nil {
+		return withoutTexts(j)
+	}
+	if j.Notes = nil; j.Failure != nil {
+		j.Failure = &pb.Failure{Message: j.Failure.Message}
+	}
+	if s := j.Stats; s != nil {
+		s.Slow, s.Skipped = nil, s.Skipped[:min(len(s.Skipped), 1)]
+	}
+	j, _ = mask.Excerpt(secrets, j, rowBytes)
+	return j
+}
+
+// workerList returns a page of the workers that match, those that are not ready first.
+func workerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
+	var ready, others []*pb.Worker
+	for _, w := range wire.MatchingWorkers(all, filter) {
+		if w.State == pb.WorkerState_WORKER_STATE_READY {
+			ready = append(ready, w)
+		} else {
+			others = append(others, w)
+		}
+	}
+	list := &pb.WorkerList{Matching: uint32(len(ready) + len(others))}
+	rest := slices.Concat(others, ready)[min(filter.GetSkip(), list.Matching):]
+	for _, w := range rest[:min(len(rest), maxRows)] {
+		w.Processors, w.DataRoots = nil, nil
+		row, _ := mask.Excerpt(nil, w, rowBytes)
+		list.Workers = append(list.Workers, row)
+	}
+	return list
+}

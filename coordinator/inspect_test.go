@@ -1,0 +1,161 @@
+package coordinator
+
+import (
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// inspect asks for all jobs in a list, and for some in detail.
+func (w *world) inspect(jobs ...string) *pb.InspectResponse {
+	w.Helper()
+	answer, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: jobs, JobLists: []*pb.ListJobsRequest{{}}})
+	w.must(err)
+	return answer
+}
+
+func (w *world) logEntries() (n int) {
+	synctest.Wait()
+	for _, err := range w.store.List(w.ctx, "log/", "") {
+		w.must(err)
+		n++
+	}
+	return n
+}
+
+func TestOverviewCountsAndRemembers(t *testing.T) {
+	inWorld(t, Config{Lease: time.Hour}, func(w *world) {
+		f := w.attach("w", 1)
+		w.submit("")
+		f.credit(4)
+		f.plan(planOf(3))
+		f.grants(3)
+		waits := w.submit("", func(s *pb.JobSpec) { s.Labels = map[string]string{"disk": "fast"} })
+		advance(11 * time.Minute)
+		o := w.inspect().Overview
+		got := fmt.Sprint(o.Workers, o.Slots, o.BusySlots, o.RunningJobs, o.WaitingJobs, len(o.History), o.History[0].BusySlots)
+		if want := "1 4096 3 1 1 120 3"; got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+		if a := o.Attention; len(a) != 1 || a[0].Job != waits.Id || !strings.Contains(a[0].Text, "disk") {
+			t.Errorf("got %v, want the job that waits for a label", a)
+		}
+		_, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: make([]string, api.MaxQuestions+1)})
+		w.wantError("too many questions", err, api.Invalid)
+	})
+}
+
+func TestFiltersOfJobs(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.attach("w", 1)
+		bad := w.submit("", allowBadRecords).Id
+		f.credit(2)
+		f.plan(planOf(1))
+		f.setAside(f.grant(), 1, "one")
+		unnamed := func(s *pb.JobSpec) { s.Name = "" }
+		_, err := w.client.Cancel(w.ctx, w.submit("", unnamed).Id, "")
+		w.must(err)
+		w.submit("", unnamed, sqlOnly)
+		for filter, want := range map[*pb.ListJobsRequest]string{
+			{Ended: true}:                            "2, cat, test",
+			{State: pb.JobState_JOB_STATE_CANCELLED}: "1, cat",
+			{Search: "from IN"}:                      "1, FROM input",
+			{Search: bad}:                            "1, test",
+			{WithBadRecords: true}:                   "1, test",
+			{Skip: 1, Limit: 1}:                      "3, cat",
+			{Skip: 9}:                                "3",
+		} {
+			list, err := pb.NewJobServiceClient(w.conn).ListJobs(w.ctx, filter)
+			w.must(err)
+			got := fmt.Sprint(list.Matching)
+			for _, j := range list.Jobs {
+				got += ", " + j.Title
+			}
+			if got != want {
+				t.Errorf("%v: got %q, want %q", filter, got, want)
+			}
+		}
+	})
+}
+
+func TestFiltersOfWorkers(t *testing.T) {
+	const ready, cordoned = pb.WorkerState_WORKER_STATE_READY, pb.WorkerState_WORKER_STATE_CORDONED
+	all := []*pb.Worker{{Name: "a", State: ready, Zone: "North"}, {Name: "b", State: ready, Labels: map[string]string{"gpu": "t4"}}, {Name: "c", State: cordoned}}
+	for filter, want := range map[*pb.WorkerFilter]string{{}: "3cab", {Skip: 2}: "3b", {Skip: 9}: "3", {State: ready}: "2ab", {Search: "north"}: "1a", {Search: "gpu=T4"}: "1b"} {
+		list := workerList(all, filter)
+		got := fmt.Sprint(list.Matching)
+		for _, w := range list.Workers {
+			got += w.Name
+		}
+		if got != want {
+			t.Errorf("%v: got %q, want %q", filter, got, want)
+		}
+	}
+}
+
+// The program repeats a secret in its error and in a bad record. The large spec is in the store.
+func TestAPageGetsNoSecret(t *testing.T) {
+	const secret = "open-sesame"
+	for _, s := range []*pb.JobSpec{spec(), largeSpec()} {
+		inWorld(t, Config{}, func(w *world) {
+			allowBadRecords(s)
+			s.Name, s.Stages[0] = "", &pb.Stage{
+				Processor: &pb.Stage_Command{Command: "login\n  " + secret}, CommandOptions: &pb.CommandOptions{Env: map[string]string{"K": secret}},
+			}
+			job, err := w.client.Submit(w.ctx, s, "")
+			w.must(err)
+			f := w.attach("w", 1)
+			f.credit(3)
+			f.plan(planOf(2))
+			f.setAside(f.grant(), 1, secret)
+			o := outcome(f.grant(), "")
+			o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "wrong key " + secret}
+			f.report(o)
+			w.waitForState(job.Id, pb.JobState_JOB_STATE_FAILED)
+			advance(time.Minute)
+			answer := w.inspect(job.Id)
+			if strings.Contains(answer.String(), secret) || !strings.Contains(fmt.Sprint(answer.Overview.Attention), "wrong key (hidden)") {
+				t.Errorf("got %v", answer)
+			}
+			if d := answer.Jobs[0]; d.Job.Title != "login (hidden)" || len(d.Spec.GetStages()) != 1 || d.SpecShortened != (s.Source.Files != nil) {
+				t.Errorf("got %v", d)
+			}
+			if got := w.letters(w.client.AllowStale(), job.Id) + w.letters(w.client, job.Id); got != "1:(hidd 1:open- " {
+				t.Errorf("a page's and an exact read of the bad record: got %q", got)
+			}
+		})
+	}
+}
+
+func TestAPagesReadsChangeNothing(t *testing.T) {
+	inWorld(t, lasting(store.NewMemory(), one), func(w *world) {
+		id := w.runJob(w.attach("w", 1), 2, func(int64) string { return "x" }, api.ReadOnce()).Id
+		page, before := w.client.AllowStale(), w.logEntries()
+		w.inspect(id, id+"0", "no ID")
+		w.letters(page, id)
+		for _, err := range page.Logs(w.ctx, id, false) {
+			w.must(err)
+		}
+		_, err := page.Result(w.ctx, id+"0")
+		w.wantError("an unknown job", err, api.NotFound)
+		result, err := page.Result(w.ctx, id)
+		w.must(err)
+		if got, err := io.ReadAll(result); err != nil || string(got) != "xx" {
+			t.Errorf("got the result %q, %v", got, err)
+		}
+		if n := w.logEntries() - before; n != 0 {
+			t.Errorf("the page wrote %d log entries", n)
+		}
+		advance(2 * resumeWithin)
+		if got := w.read(id); got != "xx" {
+			t.Errorf("the result's own reader got %q", got)
+		}
+	})
+}

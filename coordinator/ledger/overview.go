@@ -1,0 +1,22 @@
+package ledger
+
+import "github.com/millrace/millrace/coordinator/ledger/plan"
+
+// Usage counts the attached workers, their slots, and the slots that run a batch.
+type Usage struct{ Workers, Slots, Busy int }
+
+// Usage returns the current use of the workers. It leaves out a worker that only plans.
+func (l *Ledger) Usage() (u Usage) {
+	for w := range l.loads { // the order doesn't affect the sums
+		if w.Attached && string(w.Worker) != l.cfg.Planner {
+			u.Workers, u.Slots, u.Busy = u.Workers+1, u.Slots+w.Slots, u.Busy+min(w.Taken, w.Slots)
+		}
+	}
+	return u
+}
+
+// HasLeases reports whether any batch of a job is at a worker.
+func (l *Ledger) HasLeases(id plan.JobID) bool {
+	j := l.jobs[id]
+	return j != nil && j.leases > 0
+}

@@ -1,0 +1,87 @@
+package coordinator
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/wire"
+)
+
+// ListJobs lists jobs, newest first.
+func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
+	if r.GetLimit() > maxListed {
+		return nil, api.Errorf(api.Invalid, "the limit is %d; at most %d jobs are listed", r.GetLimit(), maxListed)
+	}
+	l, err := s.c.leading(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return ask(allowingStale(ctx, r.GetAllowStale()), l, func() (*pb.ListJobsResponse, error) {
+		jobs, matching := l.findJobs(ctx, r, maxListed)
+		list := &pb.ListJobsResponse{Matching: matching}
+		for _, j := range jobs {
+			list.Jobs = append(list.Jobs, l.listed(ctx, j))
+		}
+		return list, nil
+	})
+}
+
+// findJobs returns a page of the jobs that match, newest first, and the number of all matches.
+func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, most int) (page []*state.Job, matching uint32) {
+	limit, search := min(int(cmp.Or(r.GetLimit(), defaultListed)), most), strings.ToLower(r.GetSearch())
+	for _, j := range slices.Backward(l.ledger.State().Jobs) {
+		if !l.passes(ctx, j, r) || search != "" && !l.mentions(ctx, j, search) {
+			continue
+		}
+		if matching++; matching > r.GetSkip() && len(page) < limit {
+			page = append(page, j)
+		}
+	}
+	return page, matching
+}
+
+// passes applies all filters but the search. A filter must not reveal more of a job than publicView.
+func (l *leader) passes(ctx context.Context, j *state.Job, r *pb.ListJobsRequest) bool {
+	switch {
+	case r.GetLive() && j.Phase.Over(), r.GetEnded() && !j.Phase.Over():
+		return false
+	case r.GetState() != pb.JobState_JOB_STATE_UNSPECIFIED && r.GetState() != pb.JobState(j.Phase):
+		return false
+	case r.GetUser() != "" && r.GetUser() != j.Settings.User:
+		return false
+	case r.GetChangeable() && !l.allows(ctx, j, toChange):
+		return false
+	}
+	return !r.GetWithBadRecords() || hasBadRecords(j) && l.allows(ctx, j, toRead)
+}
+
+func hasBadRecords(j *state.Job) bool {
+	return slices.ContainsFunc(j.Stages, func(g *state.Stage) bool { return g != nil && g.Sum.GetRecordsSkipped() > 0 })
+}
+
+// mentions reports whether the caller can see a lower-case text in a job's ID, user or title.
+func (l *leader) mentions(ctx context.Context, j *state.Job, search string) bool {
+	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
+	if contains(l.names.name(j.ID)) || contains(j.Settings.User) {
+		return true
+	}
+	return contains(wire.Title(j)) && l.allows(ctx, j, toRead)
+}
+
+// listed returns the caller's view of a job in a list.
+func (l *leader) listed(ctx context.Context, j *state.Job) *pb.Job {
+	v, _ := l.ledger.Job(j.ID, l.now)
+	view := wire.Job(v, l.names.name(j.ID))
+	if !l.allows(ctx, j, toRead) {
+		return publicView(view)
+	}
+	if view.Failure != nil {
+		view.Failure.Call = nil // the arguments of maxListed jobs could exceed api.MaxMessageBytes
+	}
+	return view
+}

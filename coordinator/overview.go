@@ -1,0 +1,166 @@
+package coordinator
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/mask"
+)
+
+// The history of a cluster's use covers 10 minutes.
+const (
+	measureEvery          = time.Second
+	measurementsPerSample = 5
+	maxSamples            = 120
+)
+
+// Limits of the list that asks for attention.
+const (
+	maxAttention = 20
+	// maxAlike limits each kind, so that many failed jobs don't hide a quarantined worker.
+	maxAlike       = 5
+	attentionBytes = 300
+	// failureShownFor is how long a failed job is listed.
+	failureShownFor = 24 * time.Hour
+	// waitShownAfter is the age from which a job without a running batch is listed.
+	waitShownAfter = 5 * time.Second
+)
+
+// usageHistory is the recent use of the cluster.
+type usageHistory struct {
+	samples            []*pb.ClusterSample
+	measurements, busy int // sums for the next sample
+}
+
+// measure adds the current use of the cluster to its history. It doesn't step the ledger.
+func (l *leader) measure() {
+	h, u := &l.history, l.ledger.Usage()
+	h.busy += u.Busy
+	if h.measurements++; h.measurements < measurementsPerSample {
+		return
+	}
+	now := l.now.Add(time.Since(l.ticked))
+	_, wanted := l.ledger.Wanted(nil, now)
+	samples := append(h.samples, &pb.ClusterSample{
+		Time: wire.Timestamp(now.Add(l.ledger.State().Skew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
+		Slots: uint32(u.Slots), BusySlots: float32(h.busy) / measurementsPerSample,
+	})
+	*h = usageHistory{samples: samples[max(len(samples)-maxSamples, 0):]}
+}
+
+// overview describes the cluster. Its numbers cover all jobs, and its texts only the jobs that the
+// caller may read.
+func (in *inspection) overview() *pb.Overview {
+	u := in.ledger.Usage()
+	_, wanted := in.ledger.Wanted(nil, in.now)
+	caller, secured := identity.PeerOf(in.call)
+	o := &pb.Overview{
+		Now: wire.Timestamp(in.now.Add(in.ledger.State().Skew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),
+		Slots: uint32(u.Slots), BusySlots: uint32(u.Busy), History: slices.Clone(in.history.samples),
+		MayOperate: !secured || caller.Has(identity.Operator),
+	}
+	for _, p := range in.ledger.Pools() {
+		row, _ := mask.Excerpt(nil, p, rowBytes)
+		o.Pools = append(o.Pools, row)
+	}
+	var failed, waiting, behind []*state.Job
+	for _, j := range in.ledger.State().Jobs {
+		switch {
+		case j.Phase == state.PhaseFailed && in.now.Sub(j.Ended) < failureShownFor:
+			failed = append(failed, j)
+		case j.Phase.Over():
+		case in.ledger.HasLeases(j.ID):
+			o.RunningJobs++
+			if lag, target := in.lagOf(j); target > 0 && lag > target {
+				behind, o.LongestLag = append(behind, j), durationpb.New(max(lag, o.LongestLag.AsDuration()))
+			}
+		default:
+			o.WaitingJobs++
+			if !j.Paused && in.now.Sub(j.Submitted) >= waitShownAfter {
+				waiting = append(waiting, j)
+			}
+		}
+	}
+	slices.Reverse(failed) // the newest failures and the longest waits matter most
+	all := slices.Concat(in.aboutCertificate(), in.aboutJobs(failed, in.failureText), in.aboutJobs(behind, in.lagText),
+		in.aboutWorkers(), in.aboutJobs(waiting, in.waitText))
+	o.StreamsBehind, o.Attention = uint32(len(behind)), all[:min(len(all), maxAttention)]
+	return o
+}
+
+// lagOf returns a stream's lag and its latency target. Both are 0 for other jobs.
+func (in *inspection) lagOf(j *state.Job) (lag, target time.Duration) {
+	if !j.Settings.Stream {
+		return 0, 0
+	}
+	view, _ := in.view(j.ID) // the job is known
+	stream := view.GetStats().GetStream()
+	return stream.GetLag().AsDuration(), stream.GetTarget().AsDuration()
+}
+
+func (in *inspection) lagText(j *state.Job) string {
+	lag, target := in.lagOf(j)
+	return fmt.Sprintf("It is %v behind; its latency target is %v.", why.Shown(lag), target)
+}
+
+func (in *inspection) failureText(j *state.Job) string {
+	return "It failed: " + in.listed(in.call, j).GetFailure().GetMessage()
+}
+
+func (in *inspection) waitText(j *state.Job) string {
+	reasons := slices.DeleteFunc(in.ledger.Explain(j.ID), func(r why.Reason) bool { return r.Kind == why.Later })
+	return "It waits: " + cmp.Or(why.Sentence(reasons), "other jobs come first") + "."
+}
+
+// aboutJobs describes the first jobs that the caller may read.
+func (in *inspection) aboutJobs(jobs []*state.Job, describe func(*state.Job) string) (list []*pb.Attention) {
+	for _, j := range jobs {
+		if len(list) == maxAlike || !in.allows(in.call, j, toRead) {
+			continue
+		}
+		a := &pb.Attention{Job: in.names.name(j.ID), Title: wire.Title(j), Text: "Its definition can't be read from the store."}
+		text, ref := describe(j), specRefOf(j)
+		in.afterwards(func() {
+			if secrets, err := in.secretsOf(in.call, ref); err == nil {
+				text, _ = secrets.Start(text, attentionBytes)
+				a.Text, _, _ = strings.Cut(text, "\n")
+			}
+		})
+		list = append(list, a)
+	}
+	return list
+}
+
+func needsAttention(s pb.WorkerState) bool {
+	return s == pb.WorkerState_WORKER_STATE_QUARANTINED || s == pb.WorkerState_WORKER_STATE_SUSPECTED
+}
+
+func (in *inspection) aboutWorkers() (list []*pb.Attention) {
+	for _, w := range in.workers {
+		if len(list) < maxAlike && needsAttention(w.State) {
+			text, _ := mask.Secrets(nil).Start(fmt.Sprintf("It is %s: %s.", shown(w.State), w.Reason), attentionBytes)
+			list = append(list, &pb.Attention{Worker: w.Name, Text: text})
+		}
+	}
+	return list
+}
+
+// aboutCertificate warns of the coordinator's own certificate. A worker's may have been renewed
+// since it connected.
+func (in *inspection) aboutCertificate() []*pb.Attention {
+	if in.certificateEnd.IsZero() || time.Until(in.certificateEnd) > identity.WarnBefore {
+		return nil
+	}
+	return []*pb.Attention{{Text: fmt.Sprintf("The coordinator's certificate is valid only until %s UTC: issue a new one (millrace certs).",
+		in.certificateEnd.UTC().Format(time.DateTime))}}
+}

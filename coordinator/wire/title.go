@@ -1,0 +1,46 @@
+package wire
+
+import (
+	"cmp"
+	"path"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/internal/mask"
+)
+
+const (
+	// maxTitle limits Job.title, in bytes.
+	maxTitle = 100
+	// titleSource is how many bytes of a stage are read for a title. Most of them may be indentation.
+	titleSource = 1_000
+)
+
+// Title returns a job's name, or else the start of its stages.
+func Title(j *state.Job) string {
+	if j.Settings.Summary != "" {
+		return j.Settings.Summary
+	}
+	name, _ := raw.Field(j.Spec, nameField)
+	return api.Clip(string(name), maxTitle)
+}
+
+// summary returns the start of a job's stages in one line, without secrets. A job with a name needs none.
+func summary(spec *pb.JobSpec) string {
+	if spec.GetName() != "" {
+		return ""
+	}
+	secrets := mask.Of(spec)
+	var stages []string
+	for _, s := range api.Stages(spec) {
+		_, function := path.Split(s.GetPython())
+		if text, _ := secrets.Start(cmp.Or(s.GetSql(), s.GetCommand(), s.GetFunction(), function), titleSource); text != "" {
+			stages = append(stages, strings.Join(strings.Fields(text), " "))
+		}
+	}
+	line, _ := secrets.Start(cmp.Or(strings.Join(stages, " | "), "copy"), maxTitle)
+	return line
+}

@@ -1,0 +1,70 @@
+package mask
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func TestPasswordsInTexts(t *testing.T) {
+	for _, text := range []string{ // each § is a password
+		"psql postgres://anna:§@db/x", "redis://:§@host", "PGPASSWORD=§ psql", "mysql --password § db", "tool --api-key=§",
+		"curl 'https://h/x?a=1&access_token=§&b=2'", "https://h/x?sig=§", "curl -u anna:§ https://h",
+		`curl -H "Authorization: Bearer §" {}`, `curl -H 'X-Api-Key: §'`,
+		"https://host:8080/a@b", "SELECT token, count(*) FROM input WHERE a.token = b.token", "tool --token $TOKEN --max-tokens=5",
+		"unexpected token: x", "password authentication failed - again",
+	} {
+		want := strings.ReplaceAll(text, "§", Hidden)
+		for _, given := range []string{strings.ReplaceAll(text, "§", "hun/ter2"), want} {
+			if got := Secrets(nil).Text(given); got != want {
+				t.Errorf("got %s, want %s", got, want)
+			}
+		}
+	}
+}
+
+func TestMessagesLoseTheirSecrets(t *testing.T) {
+	python := &pb.Stage{PythonOptions: &pb.PythonOptions{
+		Env: map[string]string{"A": "ZZ", "B": "longer-ZZ", "C": "longer"}, Args: map[string]string{"db_password": "ZZ"},
+		Module: "API_KEY = 'a ZZ'\nlogin({\"password\": \"ZZ\"})",
+	}}
+	spec := &pb.JobSpec{
+		Stages: []*pb.Stage{{Processor: &pb.Stage_Repeat{Repeat: &pb.Repeat{Stages: []*pb.Stage{python}}}}},
+		Sink:   &pb.Sink{Webhook: &pb.Webhook{Url: "https://chat/services/ZZ"}},
+	}
+	for _, m := range []proto.Message{spec, &pb.Failure{Message: "bad key longer-ZZ"}, &pb.CommandStep{Argv: []string{"x", "--token", "ZZ"}}} {
+		before, masked := proto.Clone(m), Message(Of(spec), m)
+		if encoded, err := proto.Marshal(masked); err != nil || strings.Contains(string(encoded), "ZZ") || !proto.Equal(m, before) {
+			t.Errorf("%v became %v, %v", m, masked, err)
+		}
+	}
+	if got := Message(nil, (*pb.Plan)(nil)); got != nil {
+		t.Errorf("nil became %v", got)
+	}
+}
+
+func TestACutLeavesNoPartOfASecret(t *testing.T) {
+	for limit := 3; limit < 50; limit++ {
+		got, _ := Secrets{"ZZZZZZZ"}.Start("ä ZZZZZZZ https://anna:ZZZ@host "+strings.Repeat("ä", 500), limit)
+		if len(got) > limit || strings.Contains(got, "Z") {
+			t.Errorf("limit %d: got %q", limit, got)
+		}
+	}
+}
+
+func TestAnExcerptFits(t *testing.T) {
+	for _, files := range []int{1, 100_000} {
+		for _, size := range []int{200, 700, 20_000} {
+			source := &pb.Source{Files: slices.Repeat([]string{strings.Repeat("ä", min(files, 1_000))}, files)}
+			got, shortened := Excerpt(nil, source, size)
+			if proto.Size(got) > size || cmp.Or(got.Files...) == "" || shortened != (files > 1) {
+				t.Errorf("%d files in %d bytes: got %d bytes, shortened: %v", files, size, proto.Size(got), shortened)
+			}
+		}
+	}
+}

@@ -134,6 +134,7 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *pb.Outcome) {
 		l.end(x, returned, "")
 	default:
 		l.end(x, reported, "")
+		k.meter.Reported(o)
 		k.job.time.Retried += x.slotTime(o.Elapsed.AsDuration())
 		if t := x.task; t.to == to {
 			failed = t

@@ -179,6 +179,7 @@ func (l *Ledger) forget(j *state.Job) {
 	l.memory.add(j, -1)
 	l.countEnded(j, -1)
 	delete(l.readers, j.ID)
+	delete(l.findings, j.ID)
 	l.dropChronicle(j.ID)
 	l.record(&facts.JobForgotten{At: int64(l.now), Job: uint64(j.ID)})
 	l.promise(JobForgotten{j.ID})

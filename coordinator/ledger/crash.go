@@ -26,6 +26,7 @@ func (l *Ledger) isolate(x *lease, took time.Duration) {
 	t, j := x.task, x.task.work.job
 	l.totals.Failed[plan.ClassCrashed]++
 	j.time.Retried += took
+	t.work.meter.Failed(took / time.Duration(max(x.slots, 1)))
 	l.record(&facts.RangeCrashed{Kind: t.kind, Range: t.rangeOf().Proto(), Alone: x.alone})
 	t.isolated, t.lost = true, 0
 	t.crashes++

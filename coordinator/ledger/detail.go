@@ -110,7 +110,7 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	default:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 		if o.RetriedError != "" {
-			c.Failed(nil, o.RetriedError, l.now)
+			c.Retried(o, l.now)
 		}
 	}
 	if x.kind == plan.KindProcess {

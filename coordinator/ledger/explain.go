@@ -28,6 +28,7 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	if sj.Phase.Over() {
 		v.Expires = l.expires(sj)
 	}
+	v.Reasons = l.slowReasons(&v, at)
 	var layout *cut.Layout
 	if j := l.jobs[sj.ID]; j != nil && j.work.stage == 1 {
 		layout = j.work.layout

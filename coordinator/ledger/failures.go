@@ -88,6 +88,7 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 		return
 	}
 	l.totals.Failed[e.class]++
+	k.meter.Failed(took / time.Duration(max(x.slots, 1)))
 	if !plan.OfWorker(e.class) && !t.runsOnce() {
 		x.noteCalled()
 	}

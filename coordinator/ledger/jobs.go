@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/chronicle"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/slow"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -79,6 +80,7 @@ type work struct {
 	unpacked      bool                // its inputs are too large for a lease until they are packed
 	tooManyInputs bool                // it reads more than MaxOutputs
 	pace          pace
+	meter         slow.Stage
 	callPace      cut.CallPace
 	called        cut.Set  // positions that the user's code has seen in attempts that don't count
 	firstBad      *task    // the first record that fails the job unless a LIMIT ends it before; may be nil
@@ -185,10 +187,12 @@ func (l *Ledger) beginWork(j *job) {
 	} else if k.overRecords() {
 		k.numberInputs()
 	}
+	k.startMeter()
 	k.callPace.Calls = k.calls()
 	l.packInputs(k)
 	k.group = l.acquireGroup(k)
 	if j.work != nil {
+		l.keepFindings(j)
 		l.endWork(j)
 	}
 	j.work = k
@@ -261,6 +265,7 @@ func (l *Ledger) requeue(j *job) {
 	if ready && j.queue == nil {
 		l.enqueue(j)
 	}
+	j.work.meter.Enter(l.now, l.waitOf(j), j.leases-len(j.work.duplicates))
 	mayLease := ready && !j.user.full()
 	if j.reserved != nil && (!mayLease || !l.needsAll(j, j.reserved)) { // the worker would run empty for nothing
 		l.unreserve(j)
@@ -332,6 +337,7 @@ func (k *work) commits() bool { return k.plan != nil && k.plan.Commits }
 
 // closeJob releases the leases and outputs of an ended job, and schedules its expiry.
 func (l *Ledger) closeJob(j *job) {
+	l.keepFindings(j)
 	l.cancelRange(j.work, 0, endOfInput, "the job has ended")
 	delete(l.jobs, j.ID)
 	l.keepChronicle(j)

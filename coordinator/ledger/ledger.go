@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/slow"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
@@ -45,6 +46,8 @@ type Ledger struct {
 	lastGrant  plan.Time
 	lastLease  uint64 // the number of the last lease
 
+	findings map[plan.JobID]slow.Findings // of finished stages, until their job is forgotten
+
 	timers   timers
 	expiry   plan.Time // the time of the next expiryDue
 	memory   memoryUse
@@ -81,7 +84,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	l := &Ledger{
 		cfg: cfg, state: s, log: log, term: term, now: at, expiry: plan.Never,
 		fleet: workers.New(cfg.Fleet), loads: map[*workers.Worker]*workerLoad{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
-		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{},
+		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{}, findings: map[plan.JobID]slow.Findings{},
 		groups: map[string]*group{}, excluding: map[plan.JobID]bool{}, memory: newMemoryUse(0), readers: map[plan.JobID]int{},
 	}
 	l.timers.less, l.candidates.less = timer.before, l.servedBefore

@@ -210,6 +210,8 @@ func (l *Ledger) replace(by *job) {
 func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *pb.Outcome) {
 	if x != nil {
 		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), workTime(o))
+		k.meter.Reported(o)
+		k.meter.Done(x.measured(plan.Position(o.Range.To), o.Counters.GetRecordsIn(), workTime(o)-o.RetryTime.AsDuration()))
 		k.worked += workTime(o)
 		if k.sizedByCalls() {
 			k.learnCalls(x, o)

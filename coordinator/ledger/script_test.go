@@ -179,6 +179,11 @@ func (h *harness) run(line string) []string {
 		for _, x := range v.Slow {
 			h.output = append(h.output, fmt.Sprintf("batch %d is slow at %q", x.Batch, x.SlowRecord))
 		}
+	case "reasons":
+		v, _ := h.l.Job(h.job(a), h.at)
+		for _, r := range v.Reasons {
+			h.output = append(h.output, r.Kind+": "+r.Finding)
+		}
 	case "remaining":
 		v, _ := h.l.Job(h.job(a), h.at)
 		h.output = append(h.output, v.Stats.Remaining.String())

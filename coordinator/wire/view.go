@@ -164,6 +164,7 @@ func stats(v why.Job) *pb.JobStats {
 		Stream:         s.Stream,
 		Items:          &pb.Items{Unit: s.Items.Unit, Done: s.Items.Done, Total: s.Items.Total},
 		Slow:           Running(v.Plan, v.Slow),
+		Reasons:        v.Reasons,
 		Retrying:       api.Clip(s.Retrying, maxRetryingBytes),
 		Skipped:        skipped(slices.Concat(v.Skips, v.Breaks)),
 		SlotTime:       s.Time.Proto(),

@@ -115,6 +115,9 @@ func checkOutcome(o *pb.Outcome) {
 		*d = durationpb.Duration{Seconds: int64(elapsed / time.Second), Nanos: int32(elapsed % time.Second)}
 	}
 	o.Loading = clipDuration(o.Loading, o.Elapsed.AsDuration())
+	o.RateWait = clipDuration(o.RateWait, o.Elapsed.AsDuration())
+	o.RetryTime = clipDuration(o.RetryTime, o.Elapsed.AsDuration()-o.Loading.AsDuration())
+	o.RetriedError = api.Clip(o.RetriedError, api.MaxProgressBytes)
 	o.Seeking = clipDuration(o.Seeking, o.Elapsed.AsDuration()-o.Loading.AsDuration())
 	if o.Counters != nil {
 		clipCounters(o.Counters)

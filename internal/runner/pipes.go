@@ -161,6 +161,9 @@ func (r *run) restoreNames(job *pb.Job) {
 	}
 	if stats := job.GetStats(); stats != nil {
 		stats.Retrying = r.withNames(stats.Retrying)
+		for _, reason := range stats.GetReasons() {
+			reason.Finding = r.withNames(reason.Finding)
+		}
 		for _, slow := range stats.GetSlow() {
 			slow.SlowRecord = r.withNames(slow.SlowRecord)
 			if place := slow.GetPlace(); place != nil {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"strconv"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -40,10 +41,11 @@ func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
 		return err
 	}
 	jobs, workers := c.Jobs, c.Workers.GetWorkers()
+	slow := slowJobs(jobs, width)
 	if height > 0 {
 		// Each table gets half of the lines. If one table needs fewer, the other gets the rest.
 		const otherLines = 7 // the summary line, table headers, empty lines and the cursor's line
-		room := max(height-otherLines, 2)
+		room := max(height-otherLines-len(slow), 2)
 		forJobs := max(room/2, room-len(workers))
 		jobs = jobs[:min(len(jobs), forJobs)]
 		workers = workers[:min(len(workers), room-len(jobs))]
@@ -51,7 +53,7 @@ func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
 	if err := JobTable(jobs, now).Write(to, width); err != nil {
 		return err
 	}
-	if _, err := fmt.Fprintln(to); err != nil {
+	if _, err := fmt.Fprintln(to, strings.Join(slow, "")); err != nil {
 		return err
 	}
 	return WorkerTable(workers).Write(to, width)

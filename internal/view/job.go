@@ -98,9 +98,7 @@ func Job(job *pb.Job, waitReasons []string) string {
 	}
 	line("repeated", repeated(stats))
 	line("retrying", stats.GetRetrying())
-	for _, batch := range stats.GetSlow() {
-		line("slow", SlowBatch(batch))
-	}
+	writeSlow(&b, stats)
 	line("stream", stats.GetStatus())
 	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))
 	if stats.GetBatchesDone() > 0 {

@@ -22,6 +22,7 @@ func Summary(summary *pb.Summary) string {
 		}
 		fmt.Fprintln(&b, Plain(note))
 	}
+	b.WriteString(slowSummary(job))
 	if saved := summary.GetOutput(); saved.GetFiles() > 0 {
 		fmt.Fprintf(&b, "wrote %s (%s) to %s\n", Count(saved.GetFiles(), "file", "files"), Size(saved.GetBytes()), Plain(saved.GetPath()))
 	} else if strings.HasPrefix(saved.GetPath(), api.TablePrefix) {

@@ -169,6 +169,9 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
 	}
 	outcome.Elapsed = durationpb.New(time.Since(started))
+	if waited := live.rateWait.Load(); waited > 0 {
+		outcome.RateWait = durationpb.New(time.Duration(waited))
+	}
 	if err != nil {
 		exchange.Drop(ctx, r.Store, outcome.GetOutput())
 		exchange.Drop(ctx, r.Store, outcome.GetLetters())

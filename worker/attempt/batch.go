@@ -6,6 +6,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -58,8 +59,16 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 	}
 	b.attempt.LeasedGPUs = needs.Devices(lease.GetGpus())
 	if r.Permit != nil && job.GetSpec().GetLimits().GetRate() != "" {
-		b.attempt.Permit = func(ctx context.Context) error { return r.Permit(ctx, job.GetJob()) }
+		b.attempt.Permit = b.permit
 	}
+}
+
+// permit waits until the job's rate allows one more call.
+func (b *batch) permit(ctx context.Context) error {
+	began := time.Now()
+	err := b.runner.Permit(ctx, b.job.GetJob())
+	b.live.rateWait.Add(int64(time.Since(began)))
+	return err
 }
 
 func (b *batch) skip(bad *processor.BadRecord) error {

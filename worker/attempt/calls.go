@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
@@ -48,6 +49,9 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 		return err
 	}
 	report := calls.Report()
+	if report.RetryTime > 0 {
+		c.outcome.RetryTime, c.outcome.RetriedError = durationpb.New(report.RetryTime), api.Clip(report.RetriedError, api.MaxProgressBytes)
+	}
 	if report.Loading > 0 {
 		c.outcome.Loading = durationpb.New(report.Loading)
 	}

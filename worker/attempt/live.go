@@ -16,6 +16,7 @@ import (
 type Live struct {
 	records, bytes                    atomic.Int64
 	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
+	rateWait                          atomic.Int64 // nanoseconds that calls have waited for the job's rate
 
 	calls atomic.Pointer[processor.Calls] // nil unless the stage makes calls
 

@@ -112,6 +112,21 @@ func (c *Chronicle) Failed(f *pb.Failure, fallback string, at plan.Time) {
 	c.errors.of(cmp.Or(reasonsOf(f)[0], fallback), at).failures++
 }
 
+// Retried counts the repeated calls of a successful attempt. Its latest error stands for all.
+func (c *Chronicle) Retried(o *pb.Outcome, at plan.Time) {
+	c.errors.of(o.RetriedError, at).failures += max(o.Counters.GetRecordsRepeated(), 1)
+}
+
+// MostFailures returns the error with which the most attempts and calls have failed, and their number.
+func (c *Chronicle) MostFailures() (message string, failures int64) {
+	for _, e := range c.errors {
+		if e.failures > failures {
+			message, failures = e.message, e.failures
+		}
+	}
+	return message, failures
+}
+
 // Running is an attempt that has not ended.
 type Running struct {
 	*Attempt

@@ -304,3 +304,9 @@ func (y *Layout) Finished(from, to plan.Position) int {
 	}
 	return y.at(to) - y.at(from)
 }
+
+// IsWholeFile reports whether [from, to) is one fragment that can't be split.
+func (y *Layout) IsWholeFile(from, to plan.Position) bool {
+	f := y.at(from)
+	return y.whole[f] && to == y.starts[f+1]
+}

@@ -17,6 +17,8 @@ type Job struct {
 	CutOff CutOff
 	// Slow are the oldest leases that take unusually long.
 	Slow []Lease
+	// Reasons say why the job is slower than it could be.
+	Reasons []*pb.SlowReason
 	// Expires is when an ended job is forgotten; 0 before it has ended.
 	Expires plan.Time
 	// Skew converts the ledger's times to the wall clock's.

@@ -18,7 +18,7 @@ import (
 //  1. It calls Begin when it has the first record. It reports the start of a process with Loaded.
 //  2. When Left is over, it calls HandBack for the next record. If that succeeds, it finishes its output,
 //     and returns nil.
-//  3. It drops the output of a failed call, and repeats the call up to Retries times, after a Pause.
+//  3. It reports a call that Failed, drops its output, and repeats it up to Retries times, after a Pause.
 //     Then it calls Retried and, if no call succeeded, GiveUp.
 //
 // A step counts a record with Attempt.Read, or skips it, only when the records before it are finished.
@@ -60,6 +60,9 @@ type CallReport struct {
 	Loading, LoadingFirst time.Duration
 	// Repeated is the number of records with more than one call.
 	Repeated int64
+	// RetryTime is the time of failed calls and of the pauses after them. RetriedError is the latest error.
+	RetryTime    time.Duration
+	RetriedError string
 	// SlowRecord describes the record of a slow call that is still running.
 	SlowRecord string
 	// Stop is the first record that is not finished; nil unless the batch ended early.
@@ -170,6 +173,13 @@ const SlowCall = time.Second
 // Slow describes the record of a call that has run for SlowCall. An empty text ends the report.
 func (c *Calls) Slow(record string) { c.locked(func() { c.report.SlowRecord = record }) }
 
+// Failed notes a failed call, unless the job repeats no calls.
+func (c *Calls) Failed(took time.Duration, message string) {
+	if c.Rules().Retries > 0 {
+		c.locked(func() { c.report.RetryTime, c.report.RetriedError = c.report.RetryTime+took, message })
+	}
+}
+
 // The pause before a retry starts at firstPause, and grows fourfold up to longestPause.
 const firstPause, longestPause = 100 * time.Millisecond, 30 * time.Second
 
@@ -181,7 +191,7 @@ func (c *Calls) Pause(retry int) time.Duration {
 		pause >>= futile.Load()
 	}
 	pause -= rand.N(pause/2 + 1)
-	c.locked(func() { c.retryAt = time.Now().Add(pause) })
+	c.locked(func() { c.retryAt, c.report.RetryTime = time.Now().Add(pause), c.report.RetryTime+pause })
 	return pause
 }
 

@@ -137,6 +137,7 @@ func (r *runs) runWithRetries(ctx context.Context, it item) error {
 	}
 	calls, a := r.attempt.Calls, *r.attempt
 	for retries := 0; ; retries++ {
+		began := time.Now()
 		err := r.runOnce(ctx, &a, values)
 		if _, failed := errors.AsType[failedRun](err); !failed || retries >= calls.Rules().Retries {
 			if retries > 0 {
@@ -144,6 +145,7 @@ func (r *runs) runWithRetries(ctx context.Context, it item) error {
 			}
 			return err
 		}
+		calls.Failed(time.Since(began), err.Error())
 		if a.Log != nil && !r.logged.Swap(true) {
 			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.Excerpt([]byte(values.Describe()), slowBytes)))
 		}

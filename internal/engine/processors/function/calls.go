@@ -23,6 +23,7 @@ type caller[R any] struct {
 	ctx     context.Context
 	f       func(R) error
 	results results
+	began   time.Time // of the latest careful call
 
 	slow     *time.Timer
 	mu       sync.Mutex
@@ -61,6 +62,7 @@ func (c *caller[R]) mark() processor.Mark {
 func (c *caller[R]) try(record R) (err error) {
 	must(c.permit(c.ctx))
 	if c.each = true; c.careful {
+		c.began = time.Now()
 		c.watch(true)
 	}
 	defer func() {
@@ -101,6 +103,11 @@ func (c *caller[R]) retry(record R, err error) error {
 		case last:
 			return c.guarded().GiveUp(c.mark(), c.bad(failure.Detail.GetBadRecords()[0].GetReason()), failure)
 		}
+		var took time.Duration // the other calls are too short to be timed
+		if c.careful {
+			took = time.Since(c.began)
+		}
+		c.Calls.Failed(took, failure.Detail.GetBadRecords()[0].GetReason())
 		if retry == 1 && c.Log != nil && !c.logged.Swap(true) {
 			c.Log(fmt.Appendf(nil, "%v; trying again\n", failure))
 		}

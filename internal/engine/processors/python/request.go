@@ -88,8 +88,11 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	if err := t.awaitTurn(); err != nil {
 		return nil, err
 	}
-	a := t.process.expect(t.attempt)
+	a, began := t.process.expect(t.attempt), time.Now()
 	f, err := t.exchange(a, b, end)
+	if f != nil {
+		t.attempt.Calls.Failed(time.Since(began), f.reason)
+	}
 	if f != nil || err != nil {
 		t.abandon(a)
 		return f, err
@@ -105,7 +108,10 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	if err := t.finish(b, finished); err != nil || a.fault == nil {
 		return nil, err
 	}
-	return t.explain(a.fault), nil
+	if f = t.explain(a.fault); f.kind != faultBad {
+		t.attempt.Calls.Failed(time.Since(began)/time.Duration(finished+1), f.reason) // the calls are not timed one by one
+	}
+	return f, nil
 }
 
 // setPace sizes later requests. Records that a request doesn't finish are sent again.

@@ -1,0 +1,87 @@
+package ledger
+
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/slow"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+)
+
+// The ledger measures each stage for package slow, which says why a job is slow. The measurements are
+// not logged, so they begin again after a failover.
+
+// startMeter begins to measure a stage.
+func (k *work) startMeter() {
+	k.meter = slow.Stage{Plan: k.job.Plan, Limits: k.job.Settings.Limits}
+	if k.kind == plan.KindProcess && !k.commits() {
+		k.meter.Number = k.stage
+	}
+	if k.scans() {
+		k.meter.Layout = k.layout
+	}
+}
+
+// waitOf returns the thing that keeps a job from running more batches.
+func (l *Ledger) waitOf(j *job) slow.Wait {
+	switch k := j.work; {
+	case j.queue != nil && j.leases == 0:
+		return slow.Slot
+	case j.queue != nil, j.Paused, j.Phase.Over(), k.isSerial():
+	case k.breaker.until > 0:
+		return slow.Backoff
+	case !k.hasUnleased() && len(k.tasks.List) > j.leases-len(k.duplicates):
+		return slow.Backoff
+	case !k.hasUnleased():
+		return slow.Tail
+	case l.readable(k) < 0:
+		return slow.Reader
+	case j.Settings.Limits.GetConcurrency() > 0 && j.full() && l.fleet.Free > 0:
+		return slow.Limit
+	}
+	return slow.Nothing
+}
+
+// measured describes a lease for the meter.
+func (x *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
+	return slow.Batch{Number: x.task.number, Worker: x.worker.Worker, From: x.task.from, To: to, Slots: x.slots, Records: records, Took: took}
+}
+
+// withCurrentStage adds the findings of a job's current stage to earlier ones.
+func (l *Ledger) withCurrentStage(earlier slow.Findings, j *job, at plan.Time) slow.Findings {
+	k := j.work
+	if k.meter.Brief(at) {
+		return earlier
+	}
+	m := slow.Moment{Now: at}
+	m.Error, m.Failures = j.chronicle.MostFailures()
+	for _, x := range l.leasesOf(j) {
+		if age := at.Sub(x.began); x.running && age > m.Oldest.Took {
+			m.Oldest = x.measured(x.task.to, x.read.GetRecords(), age)
+			m.Oldest.Running, m.Oldest.SlowRecord = !j.Phase.Over(), x.slowRecord
+		}
+	}
+	if !j.Phase.Over() {
+		m.Stream = k.stream
+	}
+	return earlier.With(k.meter, m)
+}
+
+// keepFindings remembers the findings of a stage that ends.
+func (l *Ledger) keepFindings(j *job) {
+	if found := l.withCurrentStage(l.findings[j.ID], j, l.now); len(found) > 0 {
+		l.findings[j.ID] = found
+	}
+}
+
+// slowReasons returns why a job is or was slower than it could be.
+func (l *Ledger) slowReasons(v *why.Job, at plan.Time) []*pb.SlowReason {
+	found, elapsed := l.findings[v.ID], v.Stats.Elapsed-v.Stats.Paused
+	switch j := l.jobs[v.ID]; {
+	case j == nil:
+	case j.work.isSerial(): // only a stream's present matters, however long it has run
+		found, elapsed = l.withCurrentStage(nil, j, at), 0
+	default:
+		found = l.withCurrentStage(found, j, at)
+	}
+	return found.Reasons(elapsed)
+}

@@ -1,0 +1,96 @@
+package slow
+
+import (
+	"cmp"
+	"fmt"
+	"path"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// evidence is the input of the signs: a copy of a stage whose longest batch may be a running one.
+type evidence struct {
+	Stage
+	Moment
+	stage  *pb.StagePlan // nil unless the stage processes records
+	others total         // the finished batches, without the longest
+}
+
+func newEvidence(s Stage, m Moment) *evidence {
+	s.Enter(m.Now, Nothing, 0)
+	e := &evidence{Stage: s, Moment: m, others: s.done}
+	if s.Number > 0 {
+		e.stage = s.Plan.Stages[s.Number-1]
+	}
+	if m.Oldest.Took >= s.longest.Took {
+		e.longest = m.Oldest
+	} else {
+		e.others = s.done.minus(s.longest.total())
+	}
+	return e
+}
+
+// wallTime converts a part of the attempts' time to that part of the stage's time.
+func (e *evidence) wallTime(part time.Duration) time.Duration {
+	return scale(e.active, share(part, e.busy+e.Oldest.Took))
+}
+
+// heldUp is the time that idle slots have lost to the longest batch.
+func (e *evidence) heldUp() time.Duration { return min(e.lost[Tail], e.longest.Took) }
+
+// leavesSlotsIdle reports whether many slots had nothing to do but to wait for the longest batch.
+func (e *evidence) leavesSlotsIdle() bool { return share(e.heldUp(), e.active) > idleShare }
+
+func (e *evidence) idleSlots() string {
+	return percent(share(e.heldUp(), e.active)) + " of the slots' time went unused"
+}
+
+// readsFiles reports whether the stage reads the content of files.
+func (e *evidence) readsFiles() bool {
+	if e.Layout == nil || e.Layout.Total() == 0 || e.Plan.Format == pb.Format_FORMAT_FILES {
+		return false
+	}
+	return e.Plan.FileList != nil || len(e.Plan.Fragments) > 0 && e.Plan.Fragments[0].Path != ""
+}
+
+// fixedSize reports whether the user has set the size of the stage's batches.
+func (e *evidence) fixedSize() bool { return e.stage.Cut.GetRule() > pb.CutRule_CUT_RULE_ONE }
+
+// file returns a split's file, or nil if the plan keeps its files in the store.
+func (e *evidence) file(s *pb.Split) *pb.Fragment {
+	if int(s.Fragment) >= len(e.Plan.Fragments) {
+		return nil
+	}
+	return e.Plan.Fragments[s.Fragment]
+}
+
+func (e *evidence) fileName(s *pb.Split) string {
+	f := e.file(s)
+	if f == nil {
+		return fmt.Sprintf("number %d", s.Fragment+1)
+	}
+	name, _, _ := strings.Cut(cmp.Or(f.Name, f.Path), "?") // a URL's query may be a secret
+	return quote(path.Base(name))
+}
+
+func (e *evidence) label() string { return quote(plan.Label(e.Plan, e.Number)) }
+
+// quote shortens outside text to a part of a sentence.
+func quote(text string) string {
+	line, _, _ := strings.Cut(text, "\n")
+	return api.Clip(strings.TrimSuffix(line, "."), maxQuoteBytes)
+}
+
+func percent(share float64) string { return fmt.Sprintf("%.0f%%", 100*share) }
+
+func size(bytes int64) string {
+	n, units := float64(bytes)/1000, []string{"kB", "MB", "GB", "TB"}
+	for n >= 1000 && len(units) > 1 {
+		n, units = n/1000, units[1:]
+	}
+	return fmt.Sprintf("%.1f %s", n, units[0])
+}

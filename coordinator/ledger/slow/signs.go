@@ -1,0 +1,273 @@
+package slow
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+)
+
+// signs lists all reasons, causes before their symptoms. docs/reference/speed.md has the same table.
+var signs = []struct {
+	kind      string
+	appliesTo func(*pb.StagePlan) bool
+	find      func(*evidence) finding
+	unless    []string // earlier kinds that explain this one
+}{
+	{"no_slot", finite, noSlot, nil},
+	{"rate", anyStage, rateLimit, nil},
+	{"retries", anyStage, retries, nil},
+	{"reader", batched, slowReader, nil},
+	{"concurrency", batched, concurrencyLimit, []string{"rate", "reader"}},
+	{"skew", plan.Partitioned, skew, nil},
+	{"one_batch", batched, oneBatch, []string{"rate"}},
+	{"large_file", batched, largeFile, []string{"rate", "one_batch"}},
+	{"slow_worker", batched, slowWorker, []string{"rate"}},
+	{"straggler", batched, straggler, []string{"rate", "skew", "large_file", "slow_worker"}},
+	{"few_batches", batched, fewBatches, []string{"rate", "skew", "large_file", "straggler"}},
+	{"small_batches", batched, smallBatches, []string{"rate", "retries", "slow_worker"}},
+	{"small_files", batched, smallFiles, []string{"rate", "retries", "small_batches"}},
+	{"stream_lag", stream, streamLag, nil},
+	{"watermark", stream, heldWatermark, nil},
+}
+
+func anyStage(*pb.StagePlan) bool  { return true }
+func stream(s *pb.StagePlan) bool  { return s.GetCut().GetSerial() }
+func finite(s *pb.StagePlan) bool  { return !stream(s) }
+func batched(s *pb.StagePlan) bool { return s != nil && finite(s) }
+
+// The thresholds of the signs.
+const (
+	idleShare, retryShare, limitShare = 0.3, 0.1, 0.5
+
+	// An outlier has this many times the usual time or records.
+	outlier = 5
+	// A batch is worth splitting from longBatch or largeBytes, and a key from manyRecords.
+	longBatch, largeBytes, manyRecords = 10 * time.Second, 1 << 20, 1000
+	// A slow worker has less than slowSpeed of the others' speed, in at least leastBatches.
+	slowSpeed, leastBatches = 0.5, 3
+	// Starting dominates if there are manyStarts of less than shortStart, or of files below smallBytes.
+	manyStarts, shortStart, smallBytes = 200, 50 * time.Millisecond, 100_000
+	// watermarkGap is how far one partition's event time may be behind another's.
+	watermarkGap = time.Minute
+)
+
+func noSlot(e *evidence) finding {
+	if share(e.lost[Slot], e.lost[Slot]+e.active) <= idleShare {
+		return finding{}
+	}
+	return finding{e.lost[Slot], fmt.Sprintf("The job waited %v for a slot.", why.Shown(e.lost[Slot])),
+		"Add workers that can run it, or raise its --priority."}
+}
+
+func rateLimit(e *evidence) finding {
+	waited := share(e.rateWait, e.busy)
+	if waited <= limitShare {
+		return finding{}
+	}
+	return finding{scale(e.active, waited), fmt.Sprintf("Calls waited %s of their time for the rate of %s.", percent(waited), e.Limits.GetRate()),
+		"Raise --rate if the service allows it; more workers won't help."}
+}
+
+func retries(e *evidence) finding {
+	cost := e.wallTime(e.retrying) + e.lost[Backoff]
+	part := share(cost, e.active+e.lost[Backoff])
+	if part <= retryShare {
+		return finding{}
+	}
+	text := fmt.Sprintf("Failures and retries took %s of the time", percent(part))
+	if e.Failures > 0 {
+		text += fmt.Sprintf("; the most frequent error (%s): %s", why.Count(int(e.Failures), "time", "times"), quote(e.Error))
+	}
+	return finding{cost, text + ".", "Fix the error's cause; if a service is overloaded, lower -j or set --rate."}
+}
+
+func slowReader(e *evidence) finding {
+	if share(e.lost[Reader], e.active) <= idleShare {
+		return finding{}
+	}
+	return finding{e.lost[Reader], fmt.Sprintf("The workers waited %v for the result to be read.", why.Shown(e.lost[Reader])),
+		"Read the result faster, or let the workers write it with -o FOLDER/."}
+}
+
+func concurrencyLimit(e *evidence) finding {
+	waited := share(e.lost[Limit], e.active)
+	if waited <= limitShare {
+		return finding{}
+	}
+	return finding{e.lost[Limit] / 2, // twice the limit would save this
+		fmt.Sprintf("The job was at its limit of %d at once for %s of the time, while slots were free.", e.Limits.GetConcurrency(), percent(waited)),
+		"Raise -j."}
+}
+
+func skew(e *evidence) finding {
+	b := e.longest
+	keyed := slices.IndexFunc(e.stage.Reads, func(r *pb.Read) bool { return r.Mode >= pb.ReadMode_READ_MODE_HASH })
+	if keyed < 0 || e.others.batches == 0 || b.Records < manyRecords {
+		return finding{}
+	}
+	perPartition := float64(e.others.records) / float64(e.others.positions)
+	if float64(b.Records) <= outlier*perPartition*float64(b.To-b.From) {
+		return finding{}
+	}
+	key := "key"
+	if name := e.stage.Reads[keyed].Key; name != "" && !strings.Contains(name, "__") { // the planner's own columns mean nothing to the user
+		key = "value of " + quote(name)
+	}
+	part := float64(b.Records) / float64(b.Records+e.others.records)
+	return finding{e.heldUp(), fmt.Sprintf("A frequent %s put %s of the records of stage %s into one batch.", key, percent(part), e.label()),
+		"Filter that key out (often it is empty or NULL), aggregate earlier, or use a finer key."}
+}
+
+func oneBatch(e *evidence) finding {
+	b := e.longest
+	single := plan.Whole(e.stage) || e.stage.Input == pb.StageInput_STAGE_INPUT_COLLECT
+	unused := 1 - float64(b.Slots)/float64(max(e.Slots, 1))
+	if !single || b.Took < longBatch || unused <= idleShare {
+		return finding{}
+	}
+	text := fmt.Sprintf("Stage %s ran for %v as one batch, on %d of %d slots", e.label(), why.Shown(b.Took), b.Slots, e.Slots)
+	if e.stage.Reason != "" {
+		text += ": " + quote(strings.TrimPrefix(e.stage.Reason, "one batch: "))
+	}
+	return finding{scale(b.Took, unused), text + ".", "Filter or aggregate before this stage; more workers won't help."}
+}
+
+func largeFile(e *evidence) finding {
+	b := e.longest
+	if !e.readsFiles() || !e.leavesSlotsIdle() {
+		return finding{}
+	}
+	split, bytes := e.Layout.Ends(b.From, b.To)[0], e.Layout.SizeOf(b.From, b.To)
+	f := e.file(split)
+	bytes = cmp.Or(f.GetSizeBytes(), bytes)
+	worthSplitting := bytes >= largeBytes || b.Took >= longBatch && e.others.batches == 0
+	usualSize := e.others.batches >= int64(max(e.Slots, 1)) && int64(b.To-b.From) < 2*e.others.positions/e.others.batches
+	if !worthSplitting || usualSize || !e.Layout.IsWholeFile(b.From, b.To) {
+		return finding{}
+	}
+	cause, advice := "can't be split", "Divide it into several files."
+	switch {
+	case f.GetCompression() > pb.Compression_COMPRESSION_NONE:
+		cause, advice = "is compressed and can't be split", "Decompress it, divide it into several files, or convert it to Parquet."
+	case e.stage.Cut.GetWholeFiles() && !f.GetWhole():
+		cause, advice = "is processed as a whole", "Divide it into several files, or set --batch-bytes if its records are independent."
+	}
+	return finding{e.heldUp(), fmt.Sprintf("The file %s (%s) %s, so %s.", e.fileName(split), size(bytes), cause, e.idleSlots()), advice}
+}
+
+func slowWorker(e *evidence) finding {
+	if !plan.HasRecords(e.stage) { // partitions differ in size
+		return finding{}
+	}
+	var name plan.WorkerID
+	var all, slowest total
+	for id, w := range e.workers {
+		all = all.plus(w.usual)
+		slower := name == "" || cmp.Or(cmp.Compare(w.usual.speed(), slowest.speed()), cmp.Compare(id, name)) < 0
+		if slower && w.usual.batches >= leastBatches {
+			name, slowest = id, w.usual
+		}
+	}
+	rest := all.minus(slowest)
+	if name == "" || rest.batches < leastBatches || slowest.speed() >= slowSpeed*rest.speed() {
+		return finding{}
+	}
+	speed := slowest.speed() / rest.speed()
+	cost := e.wallTime(scale(slowest.took+e.workers[name].longest.took, 1-speed))
+	if e.longest.Worker == name {
+		cost = max(cost, e.heldUp())
+	} else if cost < e.heldUp() { // a batch elsewhere decides when the stage ends
+		return finding{}
+	}
+	return finding{cost, fmt.Sprintf("Worker %s took %.1f times as long as the others for the same work.", name, 1/speed),
+		"Check that machine's load, disk and network, or drain it."}
+}
+
+func straggler(e *evidence) finding {
+	b, usual := e.longest, e.others.meanTime()
+	if e.others.batches == 0 || b.Took <= max(longBatch, outlier*usual) {
+		return finding{}
+	}
+	verb, place := "ran", ""
+	if b.Running {
+		verb = "has run"
+	}
+	switch {
+	case b.SlowRecord != "":
+		place = ", at " + quote(b.SlowRecord)
+	case e.readsFiles():
+		split := e.Layout.Ends(b.From, b.To)[0]
+		place = fmt.Sprintf(", in the file %s from offset %d", e.fileName(split), split.From)
+	}
+	return finding{max(e.heldUp(), (b.Took-usual)/time.Duration(max(e.Slots, 1))),
+		fmt.Sprintf("Batch %d %s for %v instead of the usual %v, on worker %s%s.", b.Number, verb, why.Shown(b.Took), why.Shown(usual), b.Worker, place),
+		"Look at that input and that worker; --timeout stops work that hangs."}
+}
+
+func fewBatches(e *evidence) finding {
+	divisible := e.longest.To-e.longest.From > 1 && e.longest.Took >= longBatch
+	if !e.fixedSize() || !divisible || !e.leavesSlotsIdle() {
+		return finding{}
+	}
+	return finding{e.heldUp(), fmt.Sprintf("Stage %s has too few batches for %d slots, so %s.", e.label(), e.Slots, e.idleSlots()),
+		"Ask for more or smaller batches, or leave their size to Millrace."}
+}
+
+func smallBatches(e *evidence) finding {
+	if e.done.batches < manyStarts || e.done.meanTime() >= shortStart {
+		return finding{}
+	}
+	text := fmt.Sprintf("%d batches took only %v each, so much of the time went into starting them.", e.done.batches, e.done.meanTime().Round(100*time.Microsecond))
+	switch {
+	case e.fixedSize():
+		return finding{e.active / 2, text, "Ask for larger batches, or leave their size to Millrace."}
+	case e.stage.Cut.GetMaxFiles() > 0 && e.readsFiles():
+		return finding{e.active / 2, text, "Put more files into each batch with --batch-files, or join them."}
+	}
+	return finding{}
+}
+
+func smallFiles(e *evidence) finding {
+	if !e.readsFiles() || e.stage.Calls != nil || e.done.batches == 0 {
+		return finding{}
+	}
+	width := e.Layout.Total()
+	files := int64(e.Layout.Finished(0, width))
+	meanBytes, secondsEach := e.Layout.SizeOf(0, width)/files, float64(width)/float64(files)/e.done.speed()
+	if files < manyStarts || meanBytes >= smallBytes || secondsEach >= shortStart.Seconds() {
+		return finding{}
+	}
+	return finding{e.active / 2, fmt.Sprintf("%d files have only %s each, so much of the time went into opening them.", files, size(meanBytes)),
+		"Join them into files of 10 MB or more."}
+}
+
+func streamLag(e *evidence) finding {
+	lag, target := e.Stream.GetLag().AsDuration(), e.Stream.GetTarget().AsDuration()
+	return finding{lag - target, fmt.Sprintf("The results are %v behind the input, and the target is %v.", why.Shown(lag), target),
+		"If that doesn't shrink, make the query or the sink faster, or divide the input among several streams."}
+}
+
+func heldWatermark(e *evidence) finding {
+	var held, newest time.Time
+	for _, p := range e.Stream.GetPartitions() {
+		at := p.GetEventTime().AsTime()
+		if at.After(newest) {
+			newest = at
+		}
+		if p.EventTime != nil && p.Name == e.Stream.HeldBackBy {
+			held = at
+		}
+	}
+	gap := newest.Sub(held)
+	if held.IsZero() || gap < watermarkGap {
+		return finding{}
+	}
+	return finding{gap, fmt.Sprintf("Windows wait for %s, whose records are %v behind the newest.", quote(e.Stream.HeldBackBy), why.Shown(gap)),
+		"Check its writer and that machine's clock; --idle limits the wait for a silent input."}
+}

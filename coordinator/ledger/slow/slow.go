@@ -1,0 +1,95 @@
+// Package slow answers "why is this job slow?". It compares a stage's measurements with a table of
+// signs, and ranks the findings by the time that they have cost. It has no effect on scheduling.
+//
+// This package is not part of the public API, and makes no compatibility promise.
+package slow
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+const (
+	maxReasons = 3
+	// A reason must have cost leastCost, and leastShare of its job's time.
+	leastCost  = 2 * time.Second
+	leastShare = 0.05
+	// briefStage is the time below which a stage is not examined.
+	briefStage = 100 * time.Millisecond
+	// maxFindingBytes limits a finding, and maxQuoteBytes a name or an error in it.
+	maxFindingBytes, maxQuoteBytes = 400, 160
+)
+
+// Moment is the state of a stage that its sums lack.
+type Moment struct {
+	Now      plan.Time
+	Oldest   Batch            // the oldest running batch, if any
+	Error    string           // the job's most frequent error
+	Failures int64            // with that error
+	Stream   *pb.StreamStatus // nil unless a stream is running
+}
+
+// finding is a sign that a job shows. The zero value means that it doesn't.
+type finding struct {
+	cost         time.Duration // an estimate of how much sooner the job could be done
+	text, advice string
+}
+
+// Findings are the signs that a job's stages have shown, one of each kind.
+type Findings []summary
+
+type summary struct {
+	kind  string
+	worst finding       // of one stage
+	cost  time.Duration // of all stages
+}
+
+// Brief reports whether the stage is too young to show a sign.
+func (s Stage) Brief(now plan.Time) bool {
+	s.Enter(now, Nothing, 0)
+	return s.active+s.lost[Slot]+s.lost[Reader]+s.lost[Backoff] < briefStage
+}
+
+// With returns the findings together with those of a further stage.
+func (all Findings) With(s Stage, m Moment) Findings {
+	e, all := newEvidence(s, m), slices.Clone(all)
+	var shown []string
+	for _, sign := range signs {
+		explained := slices.ContainsFunc(sign.unless, func(kind string) bool { return slices.Contains(shown, kind) })
+		if explained || !sign.appliesTo(e.stage) {
+			continue
+		}
+		if f := sign.find(e); f.cost > 0 {
+			all, shown = all.add(sign.kind, f), append(shown, sign.kind)
+		}
+	}
+	return all
+}
+
+func (all Findings) add(kind string, f finding) Findings {
+	i := slices.IndexFunc(all, func(s summary) bool { return s.kind == kind })
+	if i < 0 {
+		return append(all, summary{kind, f, f.cost})
+	}
+	if all[i].cost += f.cost; f.cost > all[i].worst.cost {
+		all[i].worst = f
+	}
+	return all
+}
+
+// Reasons returns the findings that matter in a job of this duration, the most costly first.
+func (all Findings) Reasons(elapsed time.Duration) (reasons []*pb.SlowReason) {
+	all = slices.Clone(all)
+	slices.SortStableFunc(all, func(a, b summary) int { return cmp.Compare(b.cost, a.cost) })
+	for _, s := range all[:min(len(all), maxReasons)] {
+		if s.cost >= max(leastCost, scale(elapsed, leastShare)) {
+			reasons = append(reasons, &pb.SlowReason{Kind: s.kind, Finding: api.Clip(s.worst.text, maxFindingBytes), Advice: s.worst.advice})
+		}
+	}
+	return reasons
+}

@@ -1,0 +1,99 @@
+package slow
+
+import (
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// The ledger's script reasons.txt has the signs that depend on scheduling.
+
+func kindsOf(reasons []*pb.SlowReason) string {
+	var kinds []string
+	for _, r := range reasons {
+		kinds = append(kinds, r.Kind)
+	}
+	return strings.Join(kinds, " ")
+}
+
+func TestSignsOfManyBatches(t *testing.T) {
+	const files, ms = 1000, time.Millisecond
+	for name, c := range map[string]struct {
+		cut            *pb.Cut
+		bytes          int64
+		onA, onB, last time.Duration // the last batch runs on b
+		want           string
+	}{
+		"quick batches of our choice": {nil, 1e6, 40 * ms, 40 * ms, 40 * ms, ""},
+		"a quick batch for each file": {&pb.Cut{MaxFiles: 1}, 1e3, 10 * ms, 10 * ms, 10 * ms, "small_batches"},
+		"small files":                 {nil, 1e3, 10 * ms, 10 * ms, 10 * ms, "small_files"},
+		"much work on small files":    {nil, 1e3, 100 * ms, 100 * ms, 100 * ms, ""},
+		"an older machine":            {nil, 1e6, 100 * ms, 190 * ms, 190 * ms, ""},
+		"a slow machine":              {nil, 1e6, 100 * ms, 210 * ms, 210 * ms, "slow_worker"},
+		"one slow record":             {nil, 1e6, 100 * ms, 100 * ms, time.Hour, "straggler"},
+	} {
+		file := &pb.Fragment{Path: "f", Extent: c.bytes, SizeBytes: c.bytes}
+		p := &pb.Plan{Fragments: slices.Repeat([]*pb.Fragment{file}, files), Stages: []*pb.StagePlan{{Cut: c.cut}}}
+		s := Stage{Plan: p, Number: 1, Layout: cut.New(p, p.Stages[0]), Slots: 2}
+		s.Enter(0, Nothing, 2)
+		for i := range int64(files) {
+			b := Batch{Worker: "a", From: plan.Position(i * c.bytes), To: plan.Position((i + 1) * c.bytes), Took: c.onA}
+			if i == files-1 {
+				b.Worker, b.Took = "b", c.last
+			} else if i%2 == 1 {
+				b.Worker, b.Took = "b", c.onB
+			}
+			s.Reported(&pb.Outcome{Elapsed: durationpb.New(b.Took)})
+			s.Done(b)
+		}
+		if got := (Findings{}).With(s, Moment{Now: plan.Time(s.busy / 2)}).Reasons(s.busy / 2); kindsOf(got) != c.want {
+			t.Errorf("%s: got %v, want %q", name, got, c.want)
+		}
+	}
+}
+
+func TestSignsOfStreams(t *testing.T) {
+	s := Stage{Plan: &pb.Plan{Stages: []*pb.StagePlan{{Cut: &pb.Cut{Serial: true}}}}, Number: 1}
+	for want, c := range map[string]struct{ lag, gap int64 }{"": {2, 59}, "stream_lag": {9, 0}, "watermark stream_lag": {9, 60}} {
+		status := &pb.StreamStatus{
+			Lag: &durationpb.Duration{Seconds: c.lag}, Target: durationpb.New(time.Second), HeldBackBy: "a",
+			Partitions: []*pb.StreamPartition{{Name: "a", EventTime: &timestamppb.Timestamp{}}, {Name: "b", EventTime: &timestamppb.Timestamp{Seconds: c.gap}}},
+		}
+		if got := (Findings{}).With(s, Moment{Stream: status}).Reasons(0); kindsOf(got) != want {
+			t.Errorf("got %v, want %q", got, want)
+		}
+	}
+}
+
+func TestOnlyTheMostCostlyReasonsAreShown(t *testing.T) {
+	var all Findings
+	for i, kind := range []string{"a", "b", "a", "c", "b", "d"} { // a 40 s, b 70 s, c 40 s, d 60 s
+		all = all.add(kind, finding{cost: time.Duration(i+1) * 10 * time.Second})
+	}
+	for elapsed, want := range map[time.Duration]string{time.Minute: "b d a", 15 * time.Minute: "b d", time.Hour: ""} {
+		if got := kindsOf(all.Reasons(elapsed)); got != want {
+			t.Errorf("after %v: got %q, want %q", elapsed, got, want)
+		}
+	}
+}
+
+func TestReferenceListsAllSigns(t *testing.T) {
+	page, err := os.ReadFile("../../../docs/reference/speed.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, sign := range signs {
+		if !strings.Contains(string(page), "| `"+sign.kind+"` |") {
+			t.Errorf("the reference lacks %s", sign.kind)
+		}
+	}
+}

@@ -1,0 +1,56 @@
+package view
+
+import (
+	"fmt"
+	"io"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+const (
+	// slowRun is the time from which a job's summary says why it was slow.
+	slowRun = 10 * time.Second
+	// maxSlowJobs is how many jobs of a cluster show their first reason.
+	maxSlowJobs = 3
+)
+
+// writeSlow writes labelled lines on why a job is slow. Without a reason, it lists the long batches.
+func writeSlow(to io.Writer, stats *pb.JobStats) {
+	for _, r := range stats.GetReasons() {
+		labelled(to, "slow", r.GetFinding())
+		labelled(to, "", r.GetAdvice())
+	}
+	if len(stats.GetReasons()) == 0 {
+		for _, batch := range stats.GetSlow() {
+			labelled(to, "slow", SlowBatch(batch))
+		}
+	}
+}
+
+// slowSummary says why an ended job was slow. A failed job has its error instead.
+func slowSummary(job *pb.Job) (text string) {
+	if job.GetStats().GetElapsed().AsDuration() < slowRun || job.GetState() == pb.JobState_JOB_STATE_FAILED {
+		return ""
+	}
+	for _, r := range job.GetStats().GetReasons() {
+		text += fmt.Sprintf("slow: %s\n      %s\n", Plain(r.GetFinding()), Plain(r.GetAdvice()))
+	}
+	return text
+}
+
+// slowJobs returns lines with the first reason of some slow jobs. A width of 0 means no limit.
+func slowJobs(jobs []*pb.Job, width int) (lines []string) {
+	for _, job := range jobs {
+		reasons := job.GetStats().GetReasons()
+		if len(reasons) == 0 || len(lines) == maxSlowJobs {
+			continue
+		}
+		line := Plain(fmt.Sprintf("%s is slow: %s %s", job.GetId(), reasons[0].GetFinding(), reasons[0].GetAdvice()))
+		if width > 0 {
+			line = Clip(line, width)
+		}
+		lines = append(lines, line+"\n")
+	}
+	return lines
+}

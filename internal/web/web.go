@@ -113,7 +113,7 @@ func (s *Site) fail(w http.ResponseWriter, r *http.Request, title string, err er
 	case api.Forbidden:
 		status = http.StatusForbidden
 	}
-	send(w, r, status, s.frame(nil), page.Problem{Title: title, Text: err.Error()})
+	send(w, r, status, s.frame(nil), page.Problem{Title: title, Text: err.Error(), Temporary: r.Method == http.MethodGet && status >= http.StatusInternalServerError})
 }
 
 const htmlType = "text/html; charset=utf-8"

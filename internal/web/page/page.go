@@ -16,12 +16,8 @@ type Frame struct {
 	// Root is the path of the home page, with a final slash. The other views are below it: jobs/ID,
 	// cluster and bad. Forms post to jobs/ID/ACTION and workers/NAME/ACTION.
 	Root string
-	// Token is sent as the field "token" with each action. Without it, the page has no buttons.
-	Token string
 	// Saved marks a report, which has no links, forms or script.
-	Saved bool
-	// Notice is a message above the view, such as the error of an action.
-	Notice   string
+	Saved    bool
 	Overview *pb.Overview   // nil if the coordinator didn't answer
 	Zone     *time.Location // for times of day; nil means UTC
 }
@@ -81,11 +77,12 @@ const BadJobs = 10
 // Problem replaces a view that can't be shown.
 type Problem struct {
 	Title, Text string
-	AskForKey   bool // show a form that sends the field "key" to "/"
+	AskForKey   bool // show a form that posts the field "key" to the same address
+	Temporary   bool // the page keeps asking for the view
 }
 
 func (Home) names() (string, string)       { return "home", "Jobs" }
 func (Cluster) names() (string, string)    { return "cluster", "Cluster" }
 func (BadRecords) names() (string, string) { return "bad", "Bad records" }
 func (p Problem) names() (string, string)  { return "problem", p.Title }
-func (j Job) names() (string, string)      { return "job", j.Detail.GetJob().GetTitle() }
+func (j Job) names() (string, string)      { return "job", title(j.Detail.GetJob()) }

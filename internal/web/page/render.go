@@ -1,12 +1,172 @@
 package page
 
-import "html"
+import (
+	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"embed"
+	"encoding/base64"
+	"html/template"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/view"
+)
+
+// maxBytes is the size above which a page is drawn again with shorter texts.
+const maxBytes = 195_000
+
+var (
+	//go:embed assets/*.html
+	sources embed.FS
+	//go:embed assets/page.css
+	style string
+	//go:embed assets/page.js
+	script string
+)
+
+// templates has the templates for each room, the largest first.
+var templates = []func() *template.Template{room(100).templates(), room(40).templates(), room(10).templates()}
 
 // Policy returns the Content-Security-Policy that allows the pages' own style and script.
-func Policy() string { return "default-src 'none'" }
+func Policy() string {
+	return savedPolicy() + "; script-src " + hash(script) + "; connect-src 'self'; form-action 'self'; frame-ancestors 'none'"
+}
+
+var savedPolicy = sync.OnceValue(func() string {
+	return "default-src 'none'; base-uri 'none'; img-src data:; style-src " + hash(style)
+})
+
+func hash(text string) string {
+	sum := sha256.Sum256([]byte(text))
+	return "'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'"
+}
 
 // Render returns a whole page. It needs no other file.
-func Render(_ Frame, v View) ([]byte, error) {
-	_, title := v.names()
-	return []byte(html.EscapeString(title)), nil
+func Render(f Frame, v View) ([]byte, error) {
+	d := document{Frame: f, View: v}
+	d.Name, d.Title = v.names()
+	var b bytes.Buffer
+	for _, parsed := range templates {
+		b.Reset()
+		if err := parsed().ExecuteTemplate(&b, d.Name, d); err != nil {
+			return nil, err
+		}
+		if b.Len() <= maxBytes {
+			break
+		}
+	}
+	return b.Bytes(), nil
+}
+
+// templates returns a function that parses the templates at its first call. Line breaks and
+// indentation in the templates are left out.
+func (r room) templates() func() *template.Template {
+	return sync.OnceValue(func() *template.Template {
+		t := template.New("").Funcs(r.functions())
+		files, _ := sources.ReadDir("assets") // embedded files are always readable
+		for _, file := range files {
+			text, _ := sources.ReadFile("assets/" + file.Name())
+			template.Must(t.Parse(strings.NewReplacer("\n", "", "\t", "").Replace(string(text))))
+		}
+		return t
+	})
+}
+
+func (r room) functions() template.FuncMap {
+	return template.FuncMap{
+		"style":       func() template.CSS { return template.CSS(style) },
+		"script":      func() template.JS { return template.JS(script) },
+		"savedPolicy": savedPolicy,
+
+		"clip": r.clip, "tail": r.tail, "number": number, "count": count, "duration": duration, "size": view.Size,
+		"capital": capital, "word": api.ShortName, "labels": view.Labels, "place": view.RecordPlace,
+		"fields": strings.Fields, "segment": url.PathEscape,
+
+		"title": title, "state": view.JobState, "percent": percent, "sentence": sentence, "pace": pace, "figures": figures,
+		"ended": api.Ended, "failureHint": view.FailureHint, "warnings": view.Warnings, "clusterSentence": clusterSentence,
+		"command": command,
+
+		"strip": r.strip, "timeline": timelineOf, "plan": r.plan, "slots": slotsOf,
+		"jobCharts": jobCharts, "slotChart": slotChart, "workerChart": workerChart,
+		"listings": r.listings, "jobFile": jobFile, "table": r.table, "output": r.output, "examples": examples,
+	}
+}
+
+// document is the data of a template.
+type document struct {
+	Frame
+	View        View
+	Name, Title string
+}
+
+// JobLink returns the address of a job's view.
+func (d document) JobLink(id string) string { return d.Root + "jobs/" + url.PathEscape(id) }
+
+// Ago formats a time relative to the coordinator's clock.
+func (d document) Ago(t *timestamppb.Timestamp) string {
+	if t == nil || d.Saved || d.Overview.GetNow() == nil {
+		return d.Date(t)
+	}
+	return roughly(d.Overview.GetNow().GetSeconds()-t.GetSeconds()) + " ago"
+}
+
+// Date formats a time in the reader's zone.
+func (d document) Date(t *timestamppb.Timestamp) string {
+	if t == nil {
+		return unknown
+	}
+	return t.AsTime().In(cmp.Or(d.Zone, time.UTC)).Format("2 Jan 2006, 15:04:05")
+}
+
+// Link returns the relative address of the list with another state and first row.
+func (f Filter) Link(state string, skip int) string {
+	query := url.Values{}
+	if f.Search != "" {
+		query.Set("q", f.Search)
+	}
+	if state != "" {
+		query.Set("state", state)
+	}
+	if skip > 0 {
+		query.Set("skip", strconv.Itoa(skip))
+	}
+	return "?" + query.Encode()
+}
+
+// pager has the links to the neighbouring pages of a list.
+type pager struct {
+	First, Last, All int
+	Previous, Next   string
+}
+
+// Pager returns the pager of the view's list.
+func (d document) Pager() pager {
+	const workersPerPage = 100 // see pb.WorkerList
+	switch v := d.View.(type) {
+	case Home:
+		return v.Filter.pager(len(v.Ended.GetJobs()), Rows, int(v.Ended.GetMatching()))
+	case Cluster:
+		return v.Filter.pager(len(v.Workers.GetWorkers()), workersPerPage, int(v.Workers.GetMatching()))
+	case BadRecords:
+		return v.Filter.pager(len(v.Jobs), BadJobs, v.Matching)
+	}
+	return pager{}
+}
+
+func (f Filter) pager(shown, perPage, all int) pager {
+	p := pager{First: f.Skip + 1, Last: f.Skip + shown, All: all}
+	if f.Skip > 0 {
+		p.Previous = f.Link(f.State, min(f.Skip, all)-perPage)
+	}
+	if p.Last < all {
+		p.Next = f.Link(f.State, p.Last)
+	}
+	return p
 }

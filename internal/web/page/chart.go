@@ -1,0 +1,139 @@
+package page
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// The size of a chart in SVG units, as in its template.
+const chartWidth, chartHeight = 600, 100
+
+// chart is a value over time, optionally against a limit.
+type chart struct {
+	Label, Value, Note string
+	Line, Limit        string // the points of SVG paths
+	LimitName          string
+	Top                string // the value at the upper edge
+	From, To           string // the ends of the time axis
+}
+
+// draw adds the lines to a chart. NaN stands for a missing value.
+func (c chart) draw(values, limits []float64, format func(float64) string) chart {
+	top := 0.0
+	for _, v := range slices.Concat(values, limits) {
+		if v > top {
+			top = v
+		}
+	}
+	c.Line, c.Limit, c.Top = points(values, top), points(limits, top), format(top)
+	return c
+}
+
+// points returns a line from edge to edge, or "" if all values are missing.
+func points(values []float64, top float64) string {
+	var b strings.Builder
+	y := 0
+	for i, v := range values {
+		if math.IsNaN(v) {
+			continue
+		}
+		y = chartHeight - scale(v, top, chartHeight)
+		if b.Len() == 0 {
+			fmt.Fprintf(&b, "0,%d", y)
+		}
+		fmt.Fprintf(&b, " %d,%d", scale(float64(i)+0.5, float64(len(values)), chartWidth), y)
+	}
+	if b.Len() > 0 {
+		fmt.Fprintf(&b, " %d,%d", chartWidth, y)
+	}
+	return b.String()
+}
+
+// measure reads one figure of a sample.
+type measure func(*pb.JobSample) float32
+
+func perColumn(*pb.JobSample) float32  { return 1 }
+func perBatch(s *pb.JobSample) float32 { return float32(s.GetBatches()) }
+
+// means divides the samples into n groups, and returns the weighted mean of each.
+func means(samples []*pb.JobSample, n int, value, weight measure) []float64 {
+	all := make([]float64, min(n, len(samples)))
+	for i := range all {
+		var sum, weights float64
+		for _, s := range samples[i*len(samples)/len(all) : (i+1)*len(samples)/len(all)] {
+			sum += float64(value(s) * weight(s))
+			weights += float64(weight(s))
+		}
+		all[i] = sum / weights
+	}
+	return all
+}
+
+// jobCharts returns the charts of batch size, speed and delay, and of the slots or a stream's lag.
+func jobCharts(d *pb.JobDetail) []chart {
+	const maxPoints, batchesPerPoint = 60, 4
+	job, samples := d.GetJob(), d.GetTimeline().GetSamples()
+	if len(samples) == 0 {
+		return nil
+	}
+	from, to := "start", "now"
+	if api.Ended(job.GetState()) {
+		to = "end"
+	}
+	// A batch counts where it ends, so a point with few batches would show only noise.
+	smooth, weight := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints)), measure(perBatch)
+	if job.GetFollows() {
+		smooth, weight = maxPoints, func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) }
+	}
+	draw := func(label, note string, n int, value, weight measure, limits []float64, format func(float64) string) chart {
+		c := chart{Label: label, Value: unknown, From: from, To: to}
+		if mean := means(samples, 1, value, weight)[0]; !math.IsNaN(mean) {
+			c.Value, c.Note = format(mean), note
+		}
+		return c.draw(means(samples, n, value, weight), limits, format)
+	}
+	charts := []chart{
+		draw("Batch size", "records", maxPoints, (*pb.JobSample).GetBatchRecords, weight, nil, amount),
+		draw("Processing speed", "records/s", smooth, (*pb.JobSample).GetRecordsPerSecond, perColumn, nil, amount),
+		draw("Delay", "between batches", smooth, (*pb.JobSample).GetDelaySeconds, weight, nil, seconds),
+	}
+	if job.GetFollows() {
+		target := job.GetStats().GetStream().GetTarget().AsDuration().Seconds()
+		c := draw("Latency", "", len(samples), (*pb.JobSample).GetLagSeconds, perColumn, []float64{target}, seconds)
+		c.LimitName = "target"
+		return slices.Insert(charts, 0, c)
+	}
+	wanted := means(samples, maxPoints, (*pb.JobSample).GetWantedSlots, perColumn)
+	c := draw("Slots", "busy", maxPoints, (*pb.JobSample).GetBusySlots, perColumn, wanted, amount)
+	c.LimitName = "wanted"
+	return append(charts, c)
+}
+
+func slotChart(o *pb.Overview) chart {
+	c := chart{Label: "Busy slots", Value: number(o.GetBusySlots()), Note: "of " + number(o.GetSlots()), LimitName: "all slots"}
+	return c.history(o, func(s *pb.ClusterSample) (float64, uint32) { return float64(s.GetBusySlots()), s.GetSlots() })
+}
+
+func workerChart(o *pb.Overview) chart {
+	c := chart{Label: "Workers", Value: number(o.GetWorkers()), Note: "attached, " + number(o.GetWantedWorkers()) + " wanted", LimitName: "wanted"}
+	return c.history(o, func(s *pb.ClusterSample) (float64, uint32) { return float64(s.GetWorkers()), s.GetWantedWorkers() })
+}
+
+// history draws a cluster's samples, and its present state as the last point.
+func (c chart) history(o *pb.Overview, read func(*pb.ClusterSample) (value float64, limit uint32)) chart {
+	samples := append(slices.Clip(o.GetHistory()), &pb.ClusterSample{
+		Time: o.GetNow(), Slots: o.GetSlots(), BusySlots: float32(o.GetBusySlots()), Workers: o.GetWorkers(), WantedWorkers: o.GetWantedWorkers(),
+	})
+	var values, limits []float64
+	for _, s := range samples {
+		value, limit := read(s)
+		values, limits = append(values, value), append(limits, float64(limit))
+	}
+	c.From, c.To = roughly(o.GetNow().GetSeconds()-samples[0].GetTime().GetSeconds())+" ago", "now"
+	return c.draw(values, limits, amount)
+}

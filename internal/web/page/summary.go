@@ -1,0 +1,132 @@
+package page
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
+)
+
+func title(job *pb.Job) string { return cmp.Or(job.GetTitle(), job.GetName(), job.GetId()) }
+
+// percent returns a job's progress. Only a job that is done has 100.
+func percent(job *pb.Job) int {
+	if job.GetState() == pb.JobState_JOB_STATE_DONE {
+		return 100
+	}
+	stats := job.GetStats()
+	return min(99, scale(float64(stats.GetPositionsDone()), float64(stats.GetPositionsTotal()), 100))
+}
+
+// sentence describes a job's state.
+func sentence(d *pb.JobDetail) string {
+	job := d.GetJob()
+	stats := job.GetStats()
+	word, elapsed := capital(view.JobState(job)), duration(stats.GetElapsed())
+	progress := ""
+	if !job.GetFollows() && stats.GetPositionsTotal() > 0 {
+		progress = fmt.Sprintf(", %d%% done", percent(job))
+	}
+	switch {
+	case stats == nil:
+		return word + "."
+	case job.GetState() == pb.JobState_JOB_STATE_DONE:
+		if bad := stats.GetCounters().GetRecordsSkipped(); bad > 0 {
+			return "Done in " + elapsed + ", with " + count(bad, "bad record", "bad records") + " set aside."
+		}
+		return "Done in " + elapsed + "."
+	case api.Ended(job.GetState()):
+		return word + " after " + elapsed + progress + "."
+	case view.JobState(job) != "running":
+		return word + progress + "."
+	case stats.GetBatchesRunning() == 0 && len(d.GetWaiting()) > 0:
+		return "Waiting" + progress + "."
+	case stats.GetStream() != nil:
+		return "Running, " + lag(stats.GetStream()) + " behind its input. The target is " + duration(stats.GetStream().GetTarget()) + "."
+	case stats.GetRemaining() != nil:
+		return word + progress + ", about " + timeLeft(stats) + "."
+	}
+	return word + progress + "."
+}
+
+func lag(s *pb.StreamStatus) string { return seconds(s.GetLag().AsDuration().Seconds()) }
+
+func timeLeft(stats *pb.JobStats) string { return roughly(stats.GetRemaining().GetSeconds()) + " left" }
+
+// items returns a job's progress in the user's units.
+func items(stats *pb.JobStats) *pb.Items {
+	return cmp.Or(stats.GetItems(), &pb.Items{Unit: api.UnitRecord, Done: stats.GetCounters().GetRecordsIn()})
+}
+
+// speed returns a job's mean speed, such as "2.3M records/s", or "" if it is unknown.
+func speed(stats *pb.JobStats) string {
+	done, elapsed := items(stats), stats.GetElapsed().AsDuration().Seconds()
+	if done.GetDone() == 0 || elapsed <= 0 {
+		return ""
+	}
+	return view.Speed(float64(done.GetDone())/elapsed, done.GetUnit())
+}
+
+// pace returns the speed and the time left, for a job's row in a list.
+func pace(job *pb.Job) string {
+	stats := job.GetStats()
+	text := speed(stats)
+	switch {
+	case job.GetPaused():
+		return ""
+	case stats.GetStream() != nil:
+		text += " · " + lag(stats.GetStream()) + " behind"
+	case stats.GetRemaining() != nil:
+		text += " · " + timeLeft(stats)
+	}
+	return strings.TrimPrefix(text, " · ")
+}
+
+// figure is a number that is shown large.
+type figure struct{ Label, Value, Note string }
+
+func figures(job *pb.Job) []figure {
+	stats := job.GetStats()
+	done, counters := items(stats), stats.GetCounters()
+	input := figure{Label: capital(done.GetUnit()) + "s", Value: number(done.GetDone())}
+	if done.GetTotal() > done.GetDone() {
+		input.Note = "of " + number(done.GetTotal())
+	} else if counters.GetBytesIn() > 0 && done.GetUnit() != api.UnitRun {
+		input.Note = view.Size(counters.GetBytesIn())
+	}
+	rate, unit, _ := strings.Cut(speed(stats), " ")
+	batches := figure{Label: "Batches", Value: number(stats.GetBatchesDone())}
+	if job.GetFollows() {
+		batches = figure{Label: "Late records", Value: number(stats.GetStream().GetLateRecords())}
+	} else if n := stats.GetBatchesRunning(); n > 0 {
+		batches.Note = "+ " + number(n) + " running"
+	}
+	return []figure{
+		input, {"Speed", cmp.Or(rate, unknown), unit}, batches,
+		{Label: "Time", Value: duration(stats.GetElapsed())},
+		{Label: "Retries", Value: number(stats.GetRetries())},
+		{Label: "Bad records", Value: number(counters.GetRecordsSkipped())},
+	}
+}
+
+func clusterSentence(o *pb.Overview) string {
+	if o.GetWorkers() == 0 {
+		return "No worker is attached."
+	}
+	return fmt.Sprintf("%s attached, and the jobs need %s.", count(o.GetWorkers(), "worker is", "workers are"),
+		cmp.Or(strings.TrimPrefix(number(o.GetWantedWorkers()), "0"), "none"))
+}
+
+// command returns a command line with the flags for a filter. The filter comes from an address, so its
+// values are quoted for the shell.
+func command(line string, f Filter) string {
+	for _, flag := range [][2]string{{"state", f.State}, {"search", f.Search}} {
+		if flag[1] != "" {
+			line += " --" + flag[0] + " '" + strings.ReplaceAll(view.Plain(flag[1]), "'", `'\''`) + "'"
+		}
+	}
+	return line
+}

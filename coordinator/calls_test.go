@@ -21,7 +21,7 @@ func TestCallIsUnsureAfterAStoreFailureThatEndsTheTerm(t *testing.T) {
 		l.end(errDeposed)
 		return nil
 	}
-	_, err := answered(t.Context(), l, owner, l.dispatcher.Promise, func() (bool, error) { return true, nil })
+	_, err := answered(t.Context(), l, owner, func() (bool, error) { return true, nil })
 	if err == nil || !strings.Contains(err.Error(), "may still take effect") {
 		t.Errorf("got %v, want an error that says that the request may still take effect", err)
 	}

@@ -35,6 +35,7 @@ var measurements = []measurement{
 	{"headrace", "the Python package against the standard library, Daft and Ray Data (each task prints what is wanted)", (*bench).headrace},
 	{"crowd", "small jobs of one client while ten hostile clients attack the coordinator, against the same jobs alone (wanted: at most 2 times as long)", (*bench).crowd},
 	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).watchers},
+	{"page", "each view of the web page with 1,000 workers, 10,000 jobs and a job of 10,000,000 batches (wanted: at most 200 kB, 100 ms and 5 % of a core)", (*bench).page},
 	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).files},
 	{"scaling", "two worker processes of one slot against one, CPU-bound (wanted: 1.8 times the speed, on two free cores)", (*bench).scaling},
 	{"faults", "2,000 tasks of 20 ms on three workers, while a worker or the coordinator is killed or stopped (wanted: all results complete, no gap over 2 s)", (*bench).faults},

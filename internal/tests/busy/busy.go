@@ -1,0 +1,127 @@
+// Package busy fills a real coordinator for the tests and benchmarks of the web page: 1,000
+// simulated workers, 10,000 jobs, and a running job of 10 million batches. Their texts are long,
+// and full of characters that grow in HTML.
+package busy
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// The size of the cluster.
+const (
+	Workers = 1_000
+	Jobs    = 10_000
+	Batches = 10_000_000
+
+	// wordyJobs is how many of the newest jobs have long texts. They fill the first page of each list.
+	wordyJobs = 300
+	// finishedBatches of the large job are done. The workers keep the next ones forever.
+	finishedBatches = 20_000
+	callsAtOnce     = 64
+)
+
+// Cluster is a filled coordinator, in which nothing happens any more.
+type Cluster struct {
+	Client *api.Client
+	// Large, Failed and Bad are the IDs of the running job, a failed one, and one with bad records.
+	Large, Failed, Bad string
+}
+
+// Views returns the paths of the page's views, below its root.
+func (c *Cluster) Views() []string {
+	return []string{"", "?state=failed", "?q=cat&skip=5000", "cluster", "cluster?skip=900", "bad",
+		"jobs/" + c.Large, "jobs/" + c.Large + "/report", "jobs/" + c.Failed, "jobs/" + c.Bad}
+}
+
+// With fills a coordinator that has its log in a store, and stops it when use returns.
+func With(ctx context.Context, objects store.Store, use func(*Cluster) error) error {
+	coord, err := coordinator.New(coordinator.Config{Store: objects, Lasting: true, Address: "busy", MaxJobs: 4 * Jobs, KeepJobs: Jobs, Lease: time.Hour})
+	if err != nil {
+		return err
+	}
+	server, listener := grpc.NewServer(coord.ServerOptions()...), bufconn.Listen(1<<20)
+	coord.Register(server)
+	conn, err := grpc.NewClient("passthrough:///busy", grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
+	if err != nil {
+		return err
+	}
+	var running sync.WaitGroup
+	ctx, stop := context.WithCancelCause(ctx)
+	defer func() {
+		stop(nil)
+		conn.Close()
+		server.Stop()
+		running.Wait()
+	}()
+	running.Go(func() { stop(server.Serve(listener)) })
+	running.Go(func() { stop(coord.Run(ctx)) })
+	for i := range Workers {
+		running.Go(func() { stop(coord.WorkerService().Session(newWorker(ctx, i))) })
+	}
+	c := &Cluster{Client: api.NewClient(conn)}
+	if err := c.fill(ctx); err != nil {
+		return cmp.Or(context.Cause(ctx), err)
+	}
+	return use(c)
+}
+
+// fill runs the jobs. A job's number tells the workers what to do with it.
+func (c *Cluster) fill(ctx context.Context) (err error) {
+	var group errgroup.Group
+	group.SetLimit(callsAtOnce)
+	for n := 1; n < Jobs-2; n++ {
+		group.Go(func() error {
+			_, err := c.run(ctx, n > Jobs-wordyJobs)
+			return err
+		})
+	}
+	err = group.Wait()
+	for _, id := range []*string{&c.Bad, &c.Failed, &c.Large} {
+		if err == nil {
+			*id, err = c.run(ctx, true)
+		}
+	}
+	return err
+}
+
+// run submits a job. It waits until the job has ended, or has finishedBatches.
+func (c *Cluster) run(ctx context.Context, wordy bool) (id string, _ error) {
+	spec := &pb.JobSpec{
+		Source: &pb.Source{Records: []string{"x"}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
+		Limits: &pb.Limits{MaxBad: "1000"}, Speculate: new(false),
+	}
+	if wordy {
+		spec.Source.Records = slices.Repeat([]string{text(200)}, 200)
+		spec.Stages[0].Processor = &pb.Stage_Command{Command: "cat '" + text(15_000) + "'"}
+	}
+	job, err := c.Client.Submit(ctx, spec, "")
+	if err != nil {
+		return "", err
+	}
+	for now, err := range c.Client.Watch(ctx, job.Id) {
+		if err != nil || now.Stats.BatchesDone == finishedBatches {
+			return job.Id, err
+		}
+	}
+	return job.Id, nil
+}
+
+// text returns n bytes, which take four times as many in HTML.
+func text(n int) string { return strings.Repeat(`<"&>x`, n/5) }

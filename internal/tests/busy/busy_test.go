@@ -1,0 +1,86 @@
+package busy
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/web"
+)
+
+const maxAnswerBytes = 200_000
+
+// countingStore counts the objects that are written.
+type countingStore struct {
+	store.Store
+	writes atomic.Int64
+}
+
+func (s *countingStore) Create(ctx context.Context, name string, content io.Reader) error {
+	s.writes.Add(1)
+	return s.Store.Create(ctx, name, content)
+}
+
+func TestThePageOfABusyClusterIsSmallAndWritesNothing(t *testing.T) {
+	longtest.Skip(t)
+	synctest.Test(t, func(t *testing.T) {
+		objects := &countingStore{Store: store.NewMemory()}
+		err := With(t.Context(), objects, func(c *Cluster) error {
+			<-time.After(time.Minute) // of fake time, in which the log comes to rest
+			before := objects.writes.Load()
+			checkAnswers(t, c)
+			checkViews(t, c)
+			<-time.After(5 * time.Second)
+			if n := objects.writes.Load() - before; n != 0 || before == 0 {
+				t.Errorf("the page wrote %d objects, and the jobs %d", n, before)
+			}
+			return nil
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	})
+}
+
+// checkAnswers checks the size of the coordinator's answers, and that the cluster is as large as it claims.
+func checkAnswers(t *testing.T, c *Cluster) {
+	inspect := func(r *pb.InspectRequest) *pb.InspectResponse {
+		answer, err := c.Client.Inspect(t.Context(), r)
+		if err != nil || proto.Size(answer) > maxAnswerBytes {
+			t.Fatalf("%v: got %d bytes, %v", r, proto.Size(answer), err)
+		}
+		t.Logf("%v: %d bytes", r, proto.Size(answer))
+		return answer
+	}
+	job := func(id string) *pb.Job { return inspect(&pb.InspectRequest{Jobs: []string{id}}).Jobs[0].Job }
+	jobs := inspect(&pb.InspectRequest{JobLists: []*pb.ListJobsRequest{{Limit: Jobs}}}).JobLists[0].Matching
+	workers := inspect(&pb.InspectRequest{WorkerLists: []*pb.WorkerFilter{{}}}).WorkerLists[0].Matching
+	if batches := job(c.Large).Stats.PositionsTotal; jobs != Jobs || workers != Workers || batches != Batches {
+		t.Errorf("got %d jobs, %d workers and %d batches", jobs, workers, batches)
+	}
+	if job(c.Failed).Failure == nil || job(c.Bad).Stats.Skipped == nil {
+		t.Error("the failure or the bad records are missing")
+	}
+}
+
+func checkViews(t *testing.T, c *Cluster) {
+	site := web.New(web.NewCluster(c.Client, nil))
+	for _, view := range c.Views() {
+		answer := httptest.NewRecorder()
+		site.ServeHTTP(answer, httptest.NewRequest(http.MethodGet, "http://127.0.0.1"+site.Root()+view, nil))
+		t.Logf("/%s: %d bytes", view, answer.Body.Len())
+		if answer.Code != http.StatusOK || answer.Body.Len() > maxAnswerBytes {
+			t.Errorf("/%s: got status %d and %d bytes", view, answer.Code, answer.Body.Len())
+		}
+	}
+}

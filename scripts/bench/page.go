@@ -1,0 +1,38 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"runtime"
+	"time"
+
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/tests/busy"
+	"github.com/millrace/millrace/internal/web"
+)
+
+// page loads each view of a busy cluster once a second, as an open tab does. The CPU time is that of
+// the coordinator and the web server together, without a browser.
+func (b *bench) page() error {
+	return busy.With(context.Background(), store.NewMemory(), func(c *busy.Cluster) (err error) {
+		fmt.Printf("%-26s %5s %7s %12s\n", "view", "kB", "p50 ms", "% of a core")
+		for _, view := range c.Views() {
+			runtime.GC()
+			site, size, before := web.New(web.NewCluster(c.Client, nil)), 0, processorTime()
+			took := medianOf(b.runs, func(int) float64 {
+				time.Sleep(time.Second)
+				answer, began := httptest.NewRecorder(), time.Now()
+				site.ServeHTTP(answer, httptest.NewRequest(http.MethodGet, "http://127.0.0.1"+site.Root()+view, nil))
+				if size = answer.Body.Len(); answer.Code != http.StatusOK {
+					err = cmp.Or(err, fmt.Errorf("/%s has the status %d", view, answer.Code))
+				}
+				return time.Since(began).Seconds()
+			})
+			fmt.Printf("/%-25s %5d %7.1f %12.1f\n", view, size/1e3, took*1e3, 100*(processorTime()-before).Seconds()/float64(b.runs))
+		}
+		return err
+	})
+}

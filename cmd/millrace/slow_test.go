@@ -78,7 +78,7 @@ func TestSlowBecauseOfOneKey(t *testing.T) {
 	lines := strings.Repeat("hot\n", 95_000) + strings.Join(numbered("key", 5_000), "\n")
 	c := parallel(t, map[string]string{"in.txt": lines}).newCluster(2)
 	id := c.begin("--reducer", "if grep -c hot; then exec sleep 1000; fi", "--partitions=4", "in.txt")
-	c.isSlow(id, func() {}, "skew", "95% of the records")
+	c.isSlow(id, func() {}, "skew", "of the records of stage reducer")
 }
 
 func TestSlowBecauseOfTheRate(t *testing.T) {

@@ -117,7 +117,7 @@ func skew(e *evidence) finding {
 	}
 	key := "key"
 	if name := e.stage.Reads[keyed].Key; name != "" && !strings.Contains(name, "__") { // the planner's own columns mean nothing to the user
-		key = "value of " + quote(name)
+		key += " (" + quote(name) + ")"
 	}
 	part := float64(b.Records) / float64(b.Records+e.others.records)
 	return finding{e.heldUp(), fmt.Sprintf("A frequent %s put %s of the records of stage %s into one batch.", key, percent(part), e.label()),

@@ -37,7 +37,7 @@ func TestQueriesThatAreRefused(t *testing.T) {
 		"CREATE TABLE x AS SELECT * FROM input":    {"is not supported"},
 		"INSERT INTO input VALUES (1)":             {"is not supported"},
 		"EXPORT DATABASE 'stolen'":                 {"is not supported"},
-		"EXPLAIN ANALYZE SELECT * FROM input":      {"is not supported"},
+		"EXPLAIN (FORMAT json) FROM input":         {"is not supported"},
 		"CALL pragma_version()":                    {"is not supported"},
 		"CREATE MACRO m() AS getenv('HOME'); SELECT m() FROM input": {"function getenv is not allowed"},
 		"SELECT * FROM input, secret.txt":                           {"there is no schema"},

@@ -13,7 +13,7 @@ import (
 
 // Worker converts the ledger's view of a worker. Skew is that of the ledger's state.
 func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
-	return &pb.Worker{
+	w := &pb.Worker{
 		Name:           string(v.Worker.Worker),
 		State:          v.State,
 		Reason:         v.Reason,
@@ -34,9 +34,11 @@ func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 		Done:           v.Done,
 		Failed:         v.Failed,
 		Crashes:        v.Crash.Count,
-
-		UsedCores: v.UsedCores, UsedMemoryBytes: v.UsedMemory,
 	}
+	if v.Attached {
+		w.UsedCores, w.UsedMemoryBytes = v.UsedCores, v.UsedMemory
+	}
+	return w
 }
 
 // timestampOrNil converts a time of the ledger to the wall clock, and returns nil for 0.

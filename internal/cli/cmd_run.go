@@ -210,7 +210,7 @@ func (j *newJob) parse(args []string) (err error) {
 	}
 	j.report.file, j.report.overwrite, j.report.query = j.OutputFile, j.Overwrite, j.Query
 	j.report.format, j.report.csv = cmp.Or(j.report.format, j.Format), j.CSV
-	return nil
+	return j.applyExplain()
 }
 
 // reporterFor creates the reporter for a new job's progress and outcome. It opens the destination of

@@ -129,6 +129,7 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	if err := job.parse(args); err != nil {
 		return err
 	}
+	o.Wait = o.Wait || job.report.analyze
 	if job.report.deadLetters != "" && !o.Wait {
 		return usage("--dead-letters needs --wait; or read the bad records later with millrace dead")
 	}

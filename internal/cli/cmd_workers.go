@@ -16,9 +16,9 @@ import (
 func (a *app) workersCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "workers", Short: "List workers", SuggestFor: []string{"nodes", "status"},
-		Long: `List workers and their states. SESSION is the worker's connection to the
-coordinator, and GOSSIP is its health as other members see it. If both show that
-a worker is dead, its batches are reassigned immediately.
+		Long: `List workers and their states. WHY explains a state other than ready. If a
+worker is disconnected and the other members find it dead, its batches are
+reassigned immediately.
 
   ready        accepts batches
   cordoned     gets no new batches until an operator uncordons it

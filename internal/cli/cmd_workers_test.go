@@ -25,7 +25,7 @@ func TestWorkersAreListed(t *testing.T) {
 	if !slices.Contains(w.Processors, "command:*") || !slices.Contains(w.DataRoots, c.dir) || w.Attached == nil {
 		t.Errorf("%+v", w)
 	}
-	if got := c.ask("workers"); !strings.Contains(got.stdout, "w1    ready  alive    alive") {
+	if got := c.ask("workers"); !strings.Contains(got.stdout, "w1    ready      2") {
 		t.Errorf("%+v", got)
 	}
 }

@@ -46,6 +46,7 @@ type reportOptions struct {
 
 	onHosts   bool // the job runs with --ssh
 	explain   bool
+	analyze   bool   // the query has EXPLAIN ANALYZE
 	format    string // from --output-format; empty to choose automatically
 	file      string // the result file from --output; empty if the result goes to standard output or a folder
 	overwrite bool
@@ -128,6 +129,8 @@ type reporter struct {
 	guesses    []string    // the notes that showGuesses has printed
 	first      *pb.Job     // the job's status in the first progress event
 	summary    *pb.Summary // the job's outcome; nil until the end event arrives
+
+	analysis *pb.JobDetail // for EXPLAIN ANALYZE; nil until the job is done
 }
 
 // newReporter creates a reporter, and opens the --events, --stats and --dead-letters files. A wrong
@@ -207,7 +210,7 @@ func (r *reporter) close() {
 func (r *reporter) runnerOptions() runner.Options {
 	hasEvents := r.app.events.path != ""
 	return runner.Options{
-		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain, Observe: r.observe,
+		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain, Analyzed: r.analyzer(), Observe: r.observe,
 		WantWaiting: hasEvents || r.shouldExplainWaiting(), WantProgramOutput: hasEvents || r.page != nil || r.showsProgramOutput(), WantDeadLetters: hasEvents || r.deadLetters != nil,
 	}
 }
@@ -369,6 +372,9 @@ func (r *reporter) hasBadRecords() bool {
 func (r *reporter) printOutcome() error {
 	if explanation := r.summary.GetExplanation(); explanation != nil {
 		return r.app.printPlan(explanation, r.summary.GetJob())
+	}
+	if r.analysis != nil {
+		return r.printAnalysis()
 	}
 	resultOnStdout := r.out != nil && r.options.file == "" && !runner.WorkersWriteResult(r.spec)
 	if r.app.json && resultOnStdout {

@@ -161,6 +161,15 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 		r.summary.Explanation, err = r.client.Explain(calls, job.GetId())
 		return err
 	}
+	if r.Analyzed != nil && isDone(job) {
+		seen, err := r.client.Inspect(calls, &pb.InspectRequest{Jobs: []string{job.GetId()}})
+		if err != nil {
+			return fmt.Errorf("read the times of the stages: %w", err)
+		}
+		for _, detail := range seen.GetJobs() {
+			r.Analyzed(detail)
+		}
+	}
 	r.noteChanges(job)
 	r.noteLateDoubts(job)
 	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()

@@ -37,6 +37,8 @@ type Options struct {
 	Stdin *os.File
 	// Explain makes Run and Submit plan the job without running it.
 	Explain bool
+	// Analyzed receives the details of a job that is done. It may be nil.
+	Analyzed func(*pb.JobDetail)
 	// Observe, if set, is called when a job has started. The client works until the first call of the
 	// returned function.
 	Observe func(client *api.Client, id string) (end func())

@@ -56,7 +56,7 @@ func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
 	if _, err := fmt.Fprintln(to, strings.Join(slow, "")); err != nil {
 		return err
 	}
-	return WorkerTable(workers).Write(to, width)
+	return usageTable(workers).Write(to, width)
 }
 
 // LoadLine returns one line that says how busy the cluster is: its jobs, ready workers and busy slots.
@@ -69,7 +69,7 @@ func (c Cluster) LoadLine() string {
 		}
 		running += w.GetRunning()
 	}
-	return fmt.Sprintf("%s, %d of %s ready, %d of %s busy, %s needed in all", Count(int64(len(c.Jobs)), "job", "jobs"),
+	return fmt.Sprintf("%s, %d of %s ready, %d of %s busy, %s wanted", Count(int64(len(c.Jobs)), "job", "jobs"),
 		ready, Count(int64(len(c.Workers.GetWorkers())), "worker", "workers"), running, Count(int64(slots), "slot", "slots"),
 		Count(int64(c.Workers.GetWantedWorkers()), "worker", "workers"))
 }

@@ -102,7 +102,7 @@ func Job(job *pb.Job, waitReasons []string) string {
 	line("stream", stats.GetStatus())
 	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))
 	if stats.GetBatchesDone() > 0 {
-		line("speed", fmt.Sprintf("%s records/s per batch, batch size %s, delay time %s", Compact(stats.GetRecordsPerSecond()),
+		line("speed", fmt.Sprintf("%s records/s per batch, batches of %s, one every %s", Compact(stats.GetRecordsPerSecond()),
 			Count(int64(stats.GetBatchRecords()), "record", "records"), Duration(stats.GetDelayTime().AsDuration())))
 		line("output", fmt.Sprintf("%s, %s", Count(counters.GetRecordsOut(), "record", "records"), Size(counters.GetBytesOut())))
 	}
@@ -173,8 +173,8 @@ func slotTimes(t *pb.SlotTime) (uses []string) {
 		name string
 		time *durationpb.Duration
 	}{
-		{"useful", t.GetUseful()}, {"retried", t.GetRetried()}, {"bisected", t.GetBisected()},
-		{"raced", t.GetRaced()}, {"refused", t.GetRefused()}, {"idle", t.GetIdle()},
+		{"useful", t.GetUseful()}, {"retried", t.GetRetried()}, {"finding bad records", t.GetBisected()},
+		{"lost to faster attempts", t.GetRaced()}, {"discarded", t.GetRefused()}, {"idle", t.GetIdle()},
 	} {
 		if d := part.time.AsDuration(); d >= time.Millisecond {
 			uses = append(uses, Duration(d)+" "+part.name)

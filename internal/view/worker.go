@@ -1,13 +1,11 @@
 package view
 
 import (
-	"cmp"
+	"fmt"
 	"maps"
 	"slices"
 	"strconv"
 	"strings"
-
-	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -16,17 +14,35 @@ import (
 // WorkerTable returns a table with one row for each worker.
 func WorkerTable(workers []*pb.Worker) *Table {
 	t := &Table{Columns: []Column{
-		{Title: "NAME"}, {Title: "STATE"}, {Title: "SESSION", Optional: 2}, {Title: "GOSSIP", Optional: 2},
+		{Title: "NAME"}, {Title: "STATE"},
 		{Title: "SLOTS", Right: true}, {Title: "GPUS", Right: true, Optional: 3}, {Title: "RUNNING", Right: true, Optional: 2}, {Title: "WAITING", Right: true, Optional: 5},
 		{Title: "DONE", Right: true, Optional: 4}, {Title: "FAILED", Right: true, Optional: 4},
 		{Title: "CRASHES", Right: true, Optional: 3}, {Title: "UNTIL", Optional: 4}, {Title: "ZONE", Optional: 6},
 		{Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
 	}}
 	for _, w := range workers {
-		t.Add(w.GetName(), api.ShortName(w.GetState()), opinion(w.GetSessionOpinion()), opinion(w.GetGossipOpinion()),
+		t.Add(w.GetName(), api.ShortName(w.GetState()),
 			number(w.GetSlots()), unlessZero(w.GetGpus()), number(w.GetRunning()), number(w.GetWaiting()),
 			Grouped(w.GetDone()), Grouped(w.GetFailed()), unlessZero(w.GetCrashes()),
 			until(w), w.GetZone(), Labels(w.GetLabels()), w.GetVersion(), w.GetReason())
+	}
+	return t
+}
+
+// usageTable is WorkerTable with the cores and the memory that the workers use.
+func usageTable(workers []*pb.Worker) *Table {
+	const after = 2 // the name and the state
+	t := WorkerTable(workers)
+	t.Columns = slices.Insert(t.Columns, after, Column{Title: "CPU", Right: true, Optional: 3}, Column{Title: "MEMORY", Right: true, Optional: 3})
+	for i, w := range workers {
+		var cpu, memory string
+		if w.GetUsedMemoryBytes() > 0 {
+			memory = Size(w.GetUsedMemoryBytes())
+		}
+		if w.GetUsedCores() > 0 || memory != "" {
+			cpu = fmt.Sprintf("%.0f%%", 100*w.GetUsedCores())
+		}
+		t.Rows[i] = slices.Insert(t.Rows[i], after, cpu, memory)
 	}
 	return t
 }
@@ -51,11 +67,6 @@ func PoolTable(pools []*pb.Pool) *Table {
 	}
 	return t
 }
-
-// opinion formats a worker's SessionOpinion or GossipOpinion. Both rate the worker's health: the first
-// by its connection to the coordinator, the second by the gossip protocol. An unset value becomes
-// "none".
-func opinion(o protoreflect.Enum) string { return cmp.Or(api.ShortName(o), "none") }
 
 func number(n uint32) string { return strconv.FormatUint(uint64(n), 10) }
 

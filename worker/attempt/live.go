@@ -19,6 +19,7 @@ type Live struct {
 	rateWait                          atomic.Int64 // nanoseconds that calls have waited for the job's rate
 
 	calls atomic.Pointer[processor.Calls] // nil unless the stage makes calls
+	gauge atomic.Pointer[gauge]           // see addGauge
 
 	mu     sync.Mutex
 	status string
@@ -35,7 +36,11 @@ func (l *Live) Progress(fence *pb.Fence) *pb.Progress {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	slow := api.Clip(l.calls.Load().Report().SlowRecord, api.MaxProgressBytes)
-	return &pb.Progress{Fence: fence, Records: l.records.Load(), Bytes: l.bytes.Load(), Status: l.status, SlowRecord: slow, Stream: l.stream}
+	records, bytes := l.records.Load(), l.bytes.Load()
+	return &pb.Progress{
+		Fence: fence, Records: records, Bytes: bytes, ShareDone: l.gauge.Load().share(records, bytes),
+		Status: l.status, SlowRecord: slow, Stream: l.stream,
+	}
 }
 
 func (l *Live) read(records, bytes int64) {

@@ -119,12 +119,12 @@ func (r Reason) String() string {
 	case Suspect:
 		return fmt.Sprintf("%s no retries left; the other batches will show whether the data is at fault", Count(r.N, "batch has", "batches have"))
 	case Leased:
-		return "all remaining batches are assigned to workers: " + Count(r.N, "lease", "leases")
+		return "all remaining batches are assigned to workers: " + Count(r.N, "attempt", "attempts")
 	case Later:
 		if r.M == 1 {
 			return fmt.Sprintf("stage `%s` waits for the previous stage, which is one batch", r.Name)
 		}
-		return fmt.Sprintf("stage `%s` waits for the previous stage: %d of %d positions are done", r.Name, r.N, r.M)
+		return fmt.Sprintf("stage `%s` waits for the previous stage, which is %.0f%% done", r.Name, 100*float64(r.N)/float64(max(r.M, 1)))
 	case Reader:
 		return "the job waits for its result to be read"
 	case Packing:

@@ -53,11 +53,11 @@ type Worker struct {
 }
 
 var opinions = [...]string{
-	pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED: "gossip does not know it",
-	pb.GossipOpinion_GOSSIP_OPINION_ALIVE:       "gossip reports it alive",
-	pb.GossipOpinion_GOSSIP_OPINION_SUSPECT:     "gossip suspects it",
-	pb.GossipOpinion_GOSSIP_OPINION_DEAD:        "gossip reports it dead",
-	pb.GossipOpinion_GOSSIP_OPINION_LEFT:        "gossip reports that it left",
+	pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED: "the other members don't know it",
+	pb.GossipOpinion_GOSSIP_OPINION_ALIVE:       "the other members reach it",
+	pb.GossipOpinion_GOSSIP_OPINION_SUSPECT:     "the other members can't reach it",
+	pb.GossipOpinion_GOSSIP_OPINION_DEAD:        "the other members report it dead",
+	pb.GossipOpinion_GOSSIP_OPINION_LEFT:        "the other members report that it left",
 }
 
 func meansDead(o pb.GossipOpinion) bool {
@@ -216,21 +216,21 @@ func (w *Worker) LivenessReason(at plan.Time) string {
 	doubts := w.opinion >= pb.GossipOpinion_GOSSIP_OPINION_SUSPECT
 	switch {
 	case w.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && doubts:
-		return "its session is silent, and " + opinions[w.opinion]
+		return "it is silent, and " + opinions[w.opinion]
 	case w.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT:
-		return "its session is silent: a lease expired without a heartbeat"
+		return "it is silent: its heartbeats have stopped"
 	case w.Attached:
-		return opinions[w.opinion] + ", but its session is active"
+		return opinions[w.opinion] + ", but it is connected"
 	case w.Session == 0:
 		return "it has not attached since this coordinator became leader"
 	case w.Draining && w.portClosed:
 		return "it shut down cleanly"
 	case w.portClosed:
-		return "its session broke, and its address refuses connections"
+		return "its connection broke, and its address refuses connections"
 	case doubts:
-		return "its session broke, and " + opinions[w.opinion]
+		return "its connection broke, and " + opinions[w.opinion]
 	}
-	return "its session broke"
+	return "its connection broke"
 }
 
 // Opinion returns gossip's opinion of a worker.

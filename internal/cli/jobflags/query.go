@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/location"
 )
 
@@ -37,6 +38,8 @@ type Query struct {
 	Text string
 	// File is the path of the file that holds the text. It is empty if the user typed the text.
 	File string
+	// Explain is the EXPLAIN that the text has. The job gets the query without it.
+	Explain script.Explain
 }
 
 // readQuery returns the query that an argument or the value of --sql stands for.
@@ -71,7 +74,9 @@ func (f *Flags) takeQuery(args []string) (q Query, rest []string, err error) {
 	if err != nil {
 		return Query{}, nil, err
 	}
-	return q, args, flags.Set("sql", q.Text)
+	var sql string
+	sql, q.Explain = script.CutExplain(q.Text)
+	return q, args, flags.Set("sql", sql)
 }
 
 // errorExcerpt matches the end of DuckDB's errors: a part of one line of the query, and a caret below

@@ -74,6 +74,9 @@ func (d *DB) Lock(ctx context.Context, o Options) error {
 	if o.KeepFooters {
 		statements += "SET parquet_metadata_cache = true; "
 	}
+	if o.Progress {
+		statements += "SET enable_progress_bar_print = false; SET enable_progress_bar = true; "
+	}
 	if o.MemoryBytes > 0 {
 		statements += fmt.Sprintf("SET memory_limit = '%dB'; ", o.MemoryBytes)
 	}

@@ -48,6 +48,8 @@ type Options struct {
 	// KeepFooters caches the metadata of Parquet files. DuckDB misses a change of a file that keeps its
 	// size, and the second of its modification time.
 	KeepFooters bool
+	// Progress turns DB.Progress on.
+	Progress bool
 }
 
 // Kind classifies errors by what the caller can do about them.

@@ -32,6 +32,7 @@ type instance interface {
 	Attach(*Stream) error
 	AttachTable(string, *Table) error
 	Forget()
+	Progress() float64
 	Reads(string) (int, error)
 }
 

@@ -26,3 +26,10 @@ func joinsRanges(info bindings.ProfilingInfo) bool {
 	}
 	return false
 }
+
+// Progress returns the finished share of the running query, and may be called from any goroutine. It is 0 for
+// a query that reads a Stream.
+func (d *DB) Progress() float64 {
+	percent, _, _ := bindings.QueryProgressTypeMembers(new(bindings.QueryProgress(d.conn)))
+	return max(percent, 0) / 100
+}

@@ -229,6 +229,9 @@ type Attempt struct {
 	Read func(records, bytes int64)
 	// Status sets a short description of the step's current activity.
 	Status func(text string)
+	// Track sets a function that returns the finished share of the step's work, or 0 if that is unknown.
+	// After Track(nil), the function is not called any more. Track may be nil.
+	Track func(share func() float64)
 	// Stream reports the state of a stream, and keeps the message; may be nil.
 	Stream func(*pb.StreamStatus)
 	// Log appends whole lines to the job's log; may be nil.

@@ -43,7 +43,7 @@ func (r *Reader) openNumbered(ctx context.Context, s *pb.Split) (_ io.ReadCloser
 	if err := r.confirmFormat(ctx, f, content.file); err != nil {
 		return nil, err
 	}
-	in, err := Decoded(content, r.source)
+	in, err := Decoded(measured(ctx, content), r.source)
 	if err != nil {
 		return nil, err
 	}

@@ -36,6 +36,8 @@ type runs struct {
 	jobs        int
 	late, aside int64
 	reason      string // of the last record that was set aside
+
+	report func(*pb.StreamStatus)
 }
 
 // next runs one job and returns its results, sorted, as in "a=1 b=2".
@@ -55,6 +57,7 @@ func (r *runs) next(query string, from sources.Source) string {
 	for lease := int64(0); !ended; lease++ {
 		a, out := attempt(lease, 1), &bytesOf{}
 		a.Last, a.Count = func() { ended = true }, func(_ string, n int64) { r.late += n }
+		a.Stream = r.report
 		a.MaySkip, a.Skip = true, func(bad *processor.BadRecord) error { r.aside, r.reason = r.aside+1, bad.Reason; return nil }
 		if err := step.Run(r.t.Context(), a, checkpointOf(r.checkpoint), out); err != nil {
 			r.t.Fatal(err)
@@ -193,6 +196,27 @@ func TestRowsBelongToTheirFragments(t *testing.T) {
 		from := &script{log{sample: []byte(ahead)}, []map[string]string{{"f": record{0, "-"}.line(), "g": ahead}, {"f": record{1, "a"}.line()}}}
 		if got := r.next("SELECT ts, unnest(regexp_extract_all(key, '[a-z]')) AS key FROM input;"+perWindow, from); got != "a=1 b=2" {
 			t.Errorf("got %q with %d late records, want a=1 b=2", got, r.late)
+		}
+	})
+}
+
+func TestReportNamesWhatHoldsTheWatermark(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		at := func(second int) string { return record{second, "k"}.line() }
+		var last *pb.StreamStatus
+		r := &runs{t: t, follow: &pb.Follow{}, report: func(s *pb.StreamStatus) { last = s }}
+		r.next("SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, key, count(*) AS n FROM input GROUP BY ALL", &script{
+			log:    log{sample: []byte(at(0))},
+			epochs: []map[string]string{{"a": at(1), "b": at(2)}, {"a": at(500), "b": at(70)}, {"a": at(3)}, {}, {}, {}},
+		})
+		if last.GetHeldBackBy() != "b" || last.GetWatermark().GetSeconds() != 69 || last.GetLateRecords() != 1 {
+			t.Errorf("the report is %v", last)
+		}
+		if p := last.GetPartitions(); len(p) != 2 || p[0].GetName() != "b" || p[1].GetEventTime().GetSeconds() != 500 {
+			t.Errorf("the partitions are %v", p)
+		}
+		if w := last.GetWindows(); len(w) != 1 || w[0].GetUntil().GetSeconds() != 60 || w[0].GetRows() != 1 {
+			t.Errorf("the windows are %v", w)
 		}
 	})
 }

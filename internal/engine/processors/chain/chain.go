@@ -88,8 +88,8 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 			rest.Parts[0].Name, rest.Parts[0].Given, rest.Parts[0].Offset = in.Parts[0].Name, in.Parts[0].Given, -1
 		}
 		later := *a
-		later.Read = func(int64, int64) {} // only the first step's input counts
-		pipe.readerWaits.Store(0)          // the next step starts only now
+		later.Read, later.Track = func(int64, int64) {}, nil // only the first step's input counts
+		pipe.readerWaits.Store(0)                            // the next step starts only now
 		err = run(ctx, &later, links[1:], rest, out, times[1:])
 		times[1] = pipe.readerWaits.deduct(times[1])
 	}

@@ -24,6 +24,7 @@ type kind struct {
 	folders []string    // in which DuckDB reads Parquet files
 	files   changeTimes // that it reads there
 	stream  string      // the view over the batch's stream; empty if there is none
+	tracked bool        // DuckDB measures the query's progress
 }
 
 // maxFooters is the number of Parquet files whose metadata an instance may keep.
@@ -133,6 +134,9 @@ func (i *instance) unloadClosed() (err error) {
 
 // serves reports whether the instance can run a batch. It must hold no trace of another job.
 func (i *instance) serves(k kind, a *processor.Attempt) bool {
+	if k.tracked && !i.options.Progress {
+		return false
+	}
 	return (i.job == a.JobID || !i.dirty && len(i.tables) == 0 && i.options.TimeZone == a.TimeZone) &&
 		i.options.Threads == a.Threads && i.memory == a.MemoryBytes && includes(i.options.AllowedFolders, k.folders) && i.mayRead(k.files)
 }
@@ -187,6 +191,7 @@ func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll
 // open returns a new locked instance of a kind.
 func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
 	o := duckdb.Options{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: e.opts.MaxTempBytes, TimeZone: a.TimeZone, AllowedFolders: k.folders}
+	o.Progress = k.tracked
 	o.KeepFooters = k.files.cacheable() && e.opts.Idle == 0 // a stream's instance must outlive a change of its tables
 	if a.Threads > 1 {
 		o.MemoryBytes -= min(a.MemoryBytes/4, aloneMemory)

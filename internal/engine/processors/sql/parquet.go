@@ -39,9 +39,14 @@ func (r *run) parquet(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	err = r.with(ctx, kind{}, func(i *instance) error {
+	tracked := r.isWorthTracking()
+	err = r.with(ctx, kind{tracked: tracked}, func(i *instance) error {
 		if err := i.define(ctx, query); err != nil {
 			return err
+		}
+		if tracked {
+			r.a.Track(i.db.Progress)
+			defer r.a.Track(nil)
 		}
 		return r.query(ctx, i)
 	})
@@ -55,6 +60,18 @@ func (r *run) parquet(ctx context.Context) error {
 		r.a.Read(part.ToRow-part.FromRow, part.Bytes)
 	}
 	return err
+}
+
+// trackedRows is the size from which a batch gets an instance that measures its progress.
+const trackedRows = 100_000
+
+// isWorthTracking reports whether the batch needs DuckDB's progress. Its rows are counted only at its end.
+func (r *run) isWorthTracking() bool {
+	rows := int64(0)
+	for _, part := range r.in.Parts {
+		rows += part.ToRow - part.FromRow
+	}
+	return r.a.Track != nil && rows >= trackedRows
 }
 
 // needsOwnReader reports whether DuckDB can't read the batch's rows from their Parquet files.

@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/apache/arrow-go/v18/arrow"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -224,5 +226,27 @@ func TestFootersAreKeptOnlyOfOldFiles(t *testing.T) {
 	}
 	if keeps(racy) {
 		t.Error("the footer of a new file is kept")
+	}
+}
+
+// watched is an output that calls a function for each batch.
+type watched struct {
+	processor.Output
+	each func()
+}
+
+func (w watched) WriteRecords(arrow.RecordBatch) error { w.each(); return nil }
+
+func TestParquetReportsProgress(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "a.parquet")
+	writeParquet(t, path, "SELECT range AS n FROM range(500000)")
+	var share func() float64
+	a, midway := newAttempt(t), false
+	a.Track = func(f func() float64) { share = f }
+	step, _ := newStep(&pb.SqlStep{Query: "SELECT n + 1 FROM batch"}, Options{})
+	defer step.Close()
+	out := watched{each: func() { midway = midway || share() > 0.1 && share() < 0.9 }}
+	if err := step.Run(t.Context(), &a.Attempt, parquetInput(columns("n BIGINT"), parquetPart(t, path)), out); err != nil || !midway || share != nil {
+		t.Errorf("error %v, progress seen: %v, still tracked: %v", err, midway, share != nil)
 	}
 }

@@ -1,0 +1,51 @@
+package cli
+
+import (
+	"os"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/runner"
+	"github.com/millrace/millrace/internal/view"
+)
+
+// applyExplain sets the options that a query's EXPLAIN stands for. EXPLAIN ANALYZE discards a result that
+// would go to standard output.
+func (j *newJob) applyExplain() error {
+	switch {
+	case j.Query.Explain == script.NoExplain:
+	case j.Query.Explain == script.ExplainPlan || j.report.explain:
+		j.report.explain = true
+	case j.Spec.GetFollow() != nil:
+		return usage("EXPLAIN ANALYZE measures a query that ends: remove --follow, or watch the stream with --web")
+	default:
+		j.report.analyze = true
+		if j.report.file == "" && !runner.WorkersWriteResult(j.Spec) {
+			j.report.file = os.DevNull
+		}
+	}
+	return nil
+}
+
+// analyzer returns the value for runner.Options.Analyzed.
+func (r *reporter) analyzer() func(*pb.JobDetail) {
+	if !r.options.analyze {
+		return nil
+	}
+	return func(detail *pb.JobDetail) {
+		r.analysis = &pb.JobDetail{Job: detail.GetJob(), Stages: detail.GetStages(), StageCount: detail.GetStageCount()}
+	}
+}
+
+// printAnalysis prints the answer to EXPLAIN ANALYZE.
+func (r *reporter) printAnalysis() error {
+	r.printProblems()
+	if r.app.json {
+		return r.app.printJSON(r.analysis)
+	}
+	if err := r.app.printTable(view.StageTable(r.analysis)); err != nil || r.options.quiet {
+		return err
+	}
+	_, err := r.app.stderr.WriteString(view.Summary(r.summary))
+	return err
+}

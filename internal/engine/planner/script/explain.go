@@ -1,0 +1,39 @@
+package script
+
+// Explain says which kind of EXPLAIN a query has.
+type Explain int
+
+const (
+	// NoExplain asks for the query's result.
+	NoExplain Explain = iota
+	// ExplainPlan asks for its plan.
+	ExplainPlan
+	// ExplainAnalyze asks for the times of a run.
+	ExplainAnalyze
+)
+
+// CutExplain removes EXPLAIN or EXPLAIN ANALYZE from the last statement of a script. The query stays on its
+// lines. An EXPLAIN with other options is left for Read to refuse.
+func CutExplain(sql string) (string, Explain) {
+	s := newSource(sql)
+	statements := s.statements()
+	if len(statements) == 0 || !s.is(statements[len(statements)-1].from, "explain") {
+		return sql, NoExplain
+	}
+	last := statements[len(statements)-1]
+	query, kind := last.from+1, ExplainPlan
+	switch {
+	case s.is(query, "analyze", "analyse"):
+		query, kind = query+1, ExplainAnalyze
+	case !s.is(query, "("):
+	case s.is(query+1, "analyze", "analyse") && s.next(query) == query+3:
+		query, kind = query+3, ExplainAnalyze
+	case s.is(query+1, "analyze", "analyse", "format"):
+		return sql, NoExplain
+	}
+	if query >= last.to {
+		return sql, NoExplain
+	}
+	from, to := s.token(last.from).from, s.token(query).from
+	return s.text[:from] + lineBreaks(s.text[from:to]) + s.text[to:], kind
+}

@@ -1,0 +1,31 @@
+package attempt
+
+import (
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+func TestAQueryInOneBatchShowsProgress(t *testing.T) {
+	query := &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{}}}
+	b := &batch{job: job(query), live: &Live{}, attempt: processor.Attempt{OnlyBatch: true}}
+	b.addGauge(t.Context(), processor.Input{Parts: []processor.Part{{Bytes: 1000, ToRow: -1}}})
+	for i, c := range []struct {
+		then func()
+		want float32
+	}{
+		{func() {}, 0},
+		{func() { b.live.read(50, 500) }, 0.25},
+		{func() { b.attempt.Track(func() float64 { return 0.75 }) }, 0.375},
+		{func() { b.attempt.Track(nil) }, 0.375},
+		{func() { b.live.read(50, 500) }, 0.5},
+		{func() { b.tap.records.Add(50) }, 0.75},
+		{func() { b.tap.records.Add(500) }, 0.99},
+	} {
+		c.then()
+		if got := b.live.Progress(nil).GetShareDone(); got != c.want {
+			t.Errorf("after change %d the share is %v, want %v", i, got, c.want)
+		}
+	}
+}

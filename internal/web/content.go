@@ -68,7 +68,7 @@ func (l *letters) update(ctx context.Context, client *api.Client, job *pb.Job) {
 		return
 	}
 	for letter, err := range client.DeadLetters(ctx, job.GetId()) {
-		if api.CodeOf(err) == api.Forbidden {
+		if err != nil && api.CodeOf(err) == api.Forbidden {
 			break
 		} else if err != nil {
 			return

@@ -97,7 +97,8 @@ var securityHeaders = map[string]string{
 }
 
 func (s *Site) frame(overview *pb.Overview) page.Frame {
-	return page.Frame{Root: s.Root(), Overview: overview, Zone: time.Local}
+	_, local := s.source.(*Run)
+	return page.Frame{Root: s.Root(), Local: local, Overview: overview, Zone: time.Local}
 }
 
 // fail answers with a page about an error.

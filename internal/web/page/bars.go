@@ -99,7 +99,7 @@ type timeline struct {
 }
 
 type timelineWorker struct {
-	Name string
+	Name string               // empty for all further workers together
 	Rows []map[string]*dashes // by CSS class
 }
 
@@ -135,8 +135,8 @@ func timelineOf(d *pb.JobDetail) *timeline {
 	if len(rows) == 0 || columns == 0 {
 		return nil
 	}
-	t := &timeline{Width: columns * cellWidth, Dense: len(rows) > 8}
-	gap := min(1+columns/60, cellWidth/3)
+	t := &timeline{Width: columns * cellWidth, Dense: len(rows) > 12}
+	gap := min(1+columns/50, cellWidth/2)
 	used := map[string]bool{}
 	for i, row := range rows {
 		bars := map[string]*dashes{}
@@ -148,11 +148,14 @@ func timelineOf(d *pb.JobDetail) *timeline {
 			bars[class].add(int(span.GetFrom())*cellWidth, int(span.GetTo())*cellWidth-gap)
 		}
 		if i == 0 || row.GetWorker() != rows[i-1].GetWorker() {
-			t.Workers = append(t.Workers, timelineWorker{Name: cmp.Or(row.GetWorker(), "all others")})
+			t.Workers = append(t.Workers, timelineWorker{Name: row.GetWorker()})
 		}
 		worker := &t.Workers[len(t.Workers)-1]
 		worker.Rows = append(worker.Rows, bars)
 	}
+	slices.SortStableFunc(t.Workers, func(a, b timelineWorker) int {
+		return cmp.Compare(cmp.Or(a.Name, "\xff"), cmp.Or(b.Name, "\xff")) // the unnamed row comes last
+	})
 	t.Ticks = ticks(float64(columns) * d.GetTimeline().GetWidth().AsDuration().Seconds())
 	t.Legend = slices.DeleteFunc(legend(d.GetStages()), func(e legendEntry) bool { return !used[e.Class] })
 	return t
@@ -171,7 +174,7 @@ func legend(stages []*pb.StageStats) []legendEntry {
 
 // ticks returns at most five round times for an axis of the given length, in seconds.
 func ticks(length float64) (all []tick) {
-	steps := []float64{.001, .002, .005, .01, .02, .05, .1, .2, .5, 1, 2, 5, 10, 20, 60, 120, 300, 600, 1200, 3600, 7200, 21600, 86400}
+	steps := []float64{.001, .002, .005, .01, .02, .05, .1, .2, .5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 3600, 7200, 21600, 86400}
 	step := length / 5
 	if i, _ := slices.BinarySearch(steps, step); i < len(steps) {
 		step = steps[i]

@@ -109,8 +109,12 @@ func jobCharts(d *pb.JobDetail) []chart {
 		return slices.Insert(charts, 0, c)
 	}
 	wanted := means(samples, maxPoints, (*pb.JobSample).GetWantedSlots, perColumn)
-	c := draw("Slots", "busy", maxPoints, (*pb.JobSample).GetBusySlots, perColumn, wanted, amount)
-	c.LimitName = "wanted"
+	note, limitName := "busy", "wanted"
+	if most := slices.Max(wanted); most > 3*slices.Max(means(samples, maxPoints, (*pb.JobSample).GetBusySlots, perColumn)) {
+		note, limitName, wanted = "busy, up to "+amount(most)+" wanted", "", nil // its line would flatten the other
+	}
+	c := draw("Slots", note, maxPoints, (*pb.JobSample).GetBusySlots, perColumn, wanted, amount)
+	c.LimitName = limitName
 	return append(charts, c)
 }
 

@@ -16,6 +16,8 @@ type Frame struct {
 	// Root is the path of the home page, with a final slash. The other views are below it: jobs/ID,
 	// cluster and bad. Forms post to jobs/ID/ACTION and workers/NAME/ACTION.
 	Root string
+	// Local marks the page of `millrace run`, whose job other commands can't reach.
+	Local bool
 	// Saved marks a report, which has no links, forms or script.
 	Saved    bool
 	Overview *pb.Overview   // nil if the coordinator didn't answer

@@ -87,7 +87,7 @@ func filled(field protoreflect.FieldDescriptor, zero protoreflect.Value, text st
 func TestFullPagesAreSmallAndEscaped(t *testing.T) {
 	longtest.Skip(t)
 	for _, unit := range []string{"a", `"><img src=x>`, "or "} {
-		text := strings.Repeat(unit, 3000)
+		text := strings.Repeat(unit, 5000/len(unit))
 		detail, jobs, row := full(&pb.JobDetail{}, text), full(&pb.ListJobsResponse{}, text), slices.Repeat([]string{text}, 50)
 		detail.Spec.Stages[0].Processor = &pb.Stage_Sql{Sql: text}
 		frame := Frame{Root: "/" + strings.Repeat("k", 32) + "/", Overview: full(&pb.Overview{}, text)}
@@ -160,7 +160,9 @@ func TestStripShowsATinyRunningBatch(t *testing.T) {
 }
 
 func TestInputsOfAJoinStandSideBySide(t *testing.T) {
-	g := room(100).plan([]*pb.StageStats{{Index: 1}, {Index: 2, SlotTime: durationpb.New(1)}, {Index: 3, Reads: []uint32{1, 2}}})
+	g := room(100).plan([]*pb.StageStats{
+		{Index: 1, SlotTime: durationpb.New(1)}, {Index: 2, SlotTime: durationpb.New(2)}, {Index: 3, Reads: []uint32{1, 2}},
+	})
 	left, right, join := g.Nodes[0], g.Nodes[1], g.Nodes[2]
 	if left.Y != right.Y || left.X+g.NodeWidth >= right.X || join.Y <= right.Y+right.Height {
 		t.Errorf("got %+v, %+v and %+v", left, right, join)

@@ -11,7 +11,7 @@ import (
 
 // The measures of the plan's graph, in pixels.
 const (
-	wideNode, narrowNode = 380, 256
+	wideNode, narrowNode = 380, 244
 	nodeHeight           = 92 // without steps
 	stepHeight           = 20
 	nodePadding          = 14
@@ -77,7 +77,7 @@ func (r room) plan(all []*pb.StageStats) graph {
 		n := nodes[s.GetIndex()]
 		n.describe(s, (g.NodeWidth-100)/letterWidth)
 		n.Bar = scale(slotSeconds(s), total, g.NodeWidth-2*nodePadding)
-		if n.Slowest = len(all) > 1 && longest > 0 && slotSeconds(s) == longest; n.Slowest {
+		if n.Slowest = longest < total && slotSeconds(s) == longest; n.Slowest {
 			n.Mark = fmt.Sprintf("slowest, %d%%", scale(longest, total, 100))
 		}
 		g.Nodes = append(g.Nodes, n)
@@ -161,11 +161,15 @@ func (g *graph) place(layers [][]*node) {
 	}
 }
 
-// connect adds an arrow. An arrow that skips layers runs along the right edge, around their nodes.
+// connect adds an arrow. An arrow that skips layers runs along the nearer edge, around their nodes.
 func (g *graph) connect(from, to *node) {
 	path := fmt.Sprintf("M%d %d", from.X+g.NodeWidth/2, from.Y+from.Height)
 	if from.layer > to.layer+1 {
-		path += fmt.Sprintf("v7H%d", g.Width-columnGap/4)
+		side := columnGap / 4
+		if to.X+g.NodeWidth/2 > g.Width/2 {
+			side = g.Width - side
+		}
+		path += fmt.Sprintf("v7H%d", side)
 	}
 	g.Edges = append(g.Edges, path+fmt.Sprintf("V%dH%dV%dm-4-5 4 5 4-5", to.Y-layerGap/2, to.X+g.NodeWidth/2, to.Y-2))
 }

@@ -91,7 +91,7 @@ func (r room) functions() template.FuncMap {
 
 		"title": title, "state": view.JobState, "percent": percent, "sentence": sentence, "pace": pace, "figures": figures,
 		"ended": api.Ended, "failureHint": view.FailureHint, "warnings": view.Warnings, "clusterSentence": clusterSentence,
-		"command": command,
+		"eventTime": eventTime,
 
 		"strip": r.strip, "timeline": timelineOf, "plan": r.plan, "slots": slotsOf,
 		"jobCharts": jobCharts, "slotChart": slotChart, "workerChart": workerChart,
@@ -118,11 +118,16 @@ func (d document) Ago(t *timestamppb.Timestamp) string {
 }
 
 // Date formats a time in the reader's zone.
-func (d document) Date(t *timestamppb.Timestamp) string {
+func (d document) Date(t *timestamppb.Timestamp) string { return date(t, cmp.Or(d.Zone, time.UTC)) }
+
+// eventTime formats a time from a stream's data. Times without a zone arrive as UTC, and must not be shifted.
+func eventTime(t *timestamppb.Timestamp) string { return date(t, time.UTC) }
+
+func date(t *timestamppb.Timestamp, zone *time.Location) string {
 	if t == nil {
 		return unknown
 	}
-	return t.AsTime().In(cmp.Or(d.Zone, time.UTC)).Format("2 Jan 2006, 15:04:05")
+	return t.AsTime().In(zone).Format("2 Jan 2006, 15:04:05")
 }
 
 // Link returns the relative address of the list with another state and first row.

@@ -18,7 +18,7 @@ func percent(job *pb.Job) int {
 		return 100
 	}
 	stats := job.GetStats()
-	return min(99, scale(float64(stats.GetPositionsDone()), float64(stats.GetPositionsTotal()), 100))
+	return min(99, int(100*float64(stats.GetPositionsDone())/float64(max(stats.GetPositionsTotal(), 1))))
 }
 
 // sentence describes a job's state.
@@ -108,7 +108,7 @@ func figures(job *pb.Job) []figure {
 		input, {"Speed", cmp.Or(rate, unknown), unit}, batches,
 		{Label: "Time", Value: duration(stats.GetElapsed())},
 		{Label: "Retries", Value: number(stats.GetRetries())},
-		{Label: "Bad records", Value: number(counters.GetRecordsSkipped())},
+		{Label: "Set aside", Value: number(counters.GetRecordsSkipped())},
 	}
 }
 
@@ -116,13 +116,30 @@ func clusterSentence(o *pb.Overview) string {
 	if o.GetWorkers() == 0 {
 		return "No worker is attached."
 	}
-	return fmt.Sprintf("%s attached, and the jobs need %s.", count(o.GetWorkers(), "worker is", "workers are"),
+	return fmt.Sprintf("%s attached, and the jobs could use %s.", count(o.GetWorkers(), "worker is", "workers are"),
 		cmp.Or(strings.TrimPrefix(number(o.GetWantedWorkers()), "0"), "none"))
 }
 
-// command returns a command line with the flags for a filter. The filter comes from an address, so its
-// values are quoted for the shell.
-func command(line string, f Filter) string {
+// Command returns the command line that tells the same as the view, or "" if there is none.
+func (d document) Command() string {
+	if d.Local || d.Saved {
+		return ""
+	}
+	switch v := d.View.(type) {
+	case Home:
+		return "millrace list" + v.Filter.flags()
+	case Cluster:
+		return "millrace workers" + v.Filter.flags()
+	case BadRecords:
+		return "millrace list --bad" + v.Filter.flags()
+	case Job:
+		return "millrace get " + v.Detail.GetJob().GetId()
+	}
+	return ""
+}
+
+// flags returns a filter as flags. Its values come from an address, so they are quoted for the shell.
+func (f Filter) flags() (line string) {
 	for _, flag := range [][2]string{{"state", f.State}, {"search", f.Search}} {
 		if flag[1] != "" {
 			line += " --" + flag[0] + " '" + strings.ReplaceAll(view.Plain(flag[1]), "'", `'\''`) + "'"

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -78,13 +79,10 @@ func (e *evidence) fileName(s *pb.Split) string {
 
 func (e *evidence) label() string { return quote(plan.Label(e.Plan, e.Number)) }
 
-// quote shortens outside text to a part of a sentence. It keeps the end, where an error has its cause.
+// quote makes outside text a part of a sentence. Errors and records stay whole, because they are
+// masked later, and a piece of a secret would not be recognized.
 func quote(text string) string {
-	line, _, _ := strings.Cut(text, "\n")
-	if line = strings.TrimSuffix(line, "."); len(line) <= maxQuoteBytes {
-		return line
-	}
-	return strings.ToValidUTF8(line[:maxQuoteBytes/3]+"…"+line[len(line)-2*maxQuoteBytes/3:], "")
+	return api.Clip(strings.TrimRight(text, ".\n"), api.MaxProgressBytes)
 }
 
 func percent(share float64) string { return fmt.Sprintf("%.0f%%", 100*share) }

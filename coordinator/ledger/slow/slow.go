@@ -21,8 +21,8 @@ const (
 	leastShare = 0.05
 	// briefStage is the time below which a stage is not examined.
 	briefStage = 100 * time.Millisecond
-	// maxFindingBytes limits a finding, and maxQuoteBytes a name or an error in it.
-	maxFindingBytes, maxQuoteBytes = 400, 160
+	// maxFindingBytes limits a finding.
+	maxFindingBytes = 1_000
 )
 
 // Moment is the state of a stage that its sums lack.

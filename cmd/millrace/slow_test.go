@@ -64,13 +64,9 @@ func TestSlowBecauseOfOneWorker(t *testing.T) {
 }
 
 func TestSlowBecauseOfRetries(t *testing.T) {
-	c, g := asking(t, 1)
-	failTwice := func() {
-		g.next().fail("the service is busy")
-		g.next().fail("the service is busy")
-		g.next().pass()
-	}
-	c.isSlow(c.asks("line", 1000), failTwice, "retries", "the service is busy")
+	c := parallel(t, nil).newCluster(1)
+	id := c.begin("--each-line", "--retries=3", "--shell", "--command", `echo {}; test "$MILLRACE_ATTEMPT" -gt 2 || exit 7`, c.lines("line", 1000))
+	c.isSlow(id, func() {}, "retries", "status 7")
 }
 
 func TestSlowBecauseOfOneKey(t *testing.T) {

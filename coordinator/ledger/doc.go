@@ -51,7 +51,7 @@
 //
 //   - May this batch run on this worker? fit in fit.go.
 //   - Why is this job waiting? Explain in explain.go.
-//   - Why is this job slow? signs in slow/signs.go, waitOf in reasons.go.
+//   - Why is this job slow? signs in internal/slow/signs.go, waitOf in reasons.go.
 //   - When does a lease start and end? grant in grant.go, adopt in workers.go, end in grant.go.
 //   - How large is the next batch? End in cut/late.go.
 //   - How large is a batch of calls, and when does it hand records back? CallPace in cut/calls.go.

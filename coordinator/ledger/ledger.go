@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/slow"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"

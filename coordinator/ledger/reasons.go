@@ -2,8 +2,8 @@ package ledger
 
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/slow"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 

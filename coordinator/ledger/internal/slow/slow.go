@@ -1,7 +1,5 @@
 // Package slow answers "why is this job slow?". It compares a stage's measurements with a table of
 // signs, and ranks the findings by the time that they have cost. It has no effect on scheduling.
-//
-// This package is not part of the public API, and makes no compatibility promise.
 package slow
 
 import (

@@ -314,7 +314,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	exempt := []string{ // these open only the worker's own files
 		"roots/", "server/", "temp/", "uploads/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
-		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go",
+		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/terminate_linux.go", "processors/command/pool.go",
 	}
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {

@@ -2,6 +2,7 @@ package wire
 
 import (
 	"math"
+	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -14,6 +15,7 @@ const (
 	maxStreamPartitions = 20
 	maxStreamWindows    = 10
 	maxFigure           = 1e12
+	maxStepTime         = 365 * 24 * time.Hour
 )
 
 // clipStream returns a copy of a stream's status that is within the limits. Nil stays nil.

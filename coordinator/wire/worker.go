@@ -123,7 +123,7 @@ func checkOutcome(o *pb.Outcome) {
 		clipCounters(o.Counters)
 	}
 	for i, took := range o.StepTimes {
-		o.StepTimes[i] = clipDuration(took, o.Elapsed.AsDuration())
+		o.StepTimes[i] = clipDuration(took, maxStepTime)
 	}
 	if !plan.Succeeded(o.Class) || o.Kind != plan.KindPlan && o.Kind != plan.KindProcess {
 		o.Plan = nil

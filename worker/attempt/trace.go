@@ -33,7 +33,7 @@ func (b *batch) runSteps(ctx context.Context, links []chain.Link, in processor.I
 	times, err := chain.Timed(ctx, a, links, in, out)
 	if b.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS { // a merge has other steps
 		for _, took := range times {
-			b.outcome.StepTimes = append(b.outcome.StepTimes, durationpb.New(took))
+			b.outcome.StepTimes = append(b.outcome.StepTimes, durationpb.New(took*time.Duration(a.Threads))) // slot time, as for its stage
 		}
 	}
 	return err

@@ -18,7 +18,7 @@ func slowly(each time.Duration) stepFunc {
 			if n, _ := r.Read(b); n == 0 {
 				break
 			}
-			time.Sleep(each)
+			<-time.After(each) // in virtual time
 			_, err = out.Write(b)
 		}
 		return err

@@ -55,7 +55,11 @@ func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
 		return bySpeed
 	}
 	for _, x := range l.leasesOf(j) {
-		if !x.duplicate && !x.task.work.isSerial() {
+		switch share := x.shareDone(); {
+		case x.duplicate || x.task.work.isSerial():
+		case share > 0:
+			bySpeed = max(bySpeed, plan.Duration(float64(x.age(l.now))*(1-share)/max(share, 1-mostDone)))
+		default:
 			bySpeed = max(bySpeed, l.timeLeft(x))
 		}
 	}

@@ -76,6 +76,9 @@ func (h *harness) step(e ledger.Event) {
 	if leader, replica := h.l.State().Snapshot(), h.replica.Snapshot(); !bytes.Equal(leader, replica) {
 		h.t.Fatalf("after %T, the replica's state is\n%q, want\n%q", e, replica, leader)
 	}
+	for _, j := range h.l.State().Jobs {
+		h.l.Detail(j.ID, h.at) // it must work in every state, and change no decision
+	}
 	all := slices.Concat(d.Orders, d.Promises)
 	if d.Answer != nil {
 		all = append(all, *d.Answer)
@@ -184,6 +187,8 @@ func (h *harness) run(line string) []string {
 		for _, r := range v.Reasons {
 			h.output = append(h.output, r.Kind+": "+r.Finding)
 		}
+	case "detail":
+		h.output = formatDetail(h.l.Detail(h.job(a), h.at))
 	case "remaining":
 		v, _ := h.l.Job(h.job(a), h.at)
 		h.output = append(h.output, v.Stats.Remaining.String())
@@ -345,7 +350,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "beat":
 		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed}
 		for _, name := range a.list("runs") {
-			e.Progress = append(e.Progress, &pb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"]})
+			e.Progress = append(e.Progress, &pb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.num("share")) / 100})
 		}
 		return e
 	case "silent":

@@ -158,7 +158,7 @@ func (c *Chronicle) timeline(running []Running, wanted int, at plan.Time, skew t
 	}
 	if n := len(m.Samples) - 1; n > 0 && t.overlap(n, t.start) < t.width/2 { // too short for rates of its own
 		last, before := m.Samples[n], m.Samples[n-1]
-		last.RecordsPerSecond, last.BusySlots, last.WantedSlots = before.RecordsPerSecond, before.BusySlots, before.WantedSlots
+		last.RecordsPerSecond, last.BusySlots, last.WantedSlots = before.RecordsPerSecond, before.BusySlots, max(float32(wanted), before.BusySlots)
 	}
 	for _, r := range t.rows {
 		m.Rows = append(m.Rows, &pb.TimelineRow{Worker: string(r.worker), Spans: r.spans()})

@@ -1,0 +1,172 @@
+package chronicle
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+const (
+	second = plan.Time(time.Second)
+	done   = pb.SpanOutcome_SPAN_OUTCOME_DONE
+	failed = pb.SpanOutcome_SPAN_OUTCOME_FAILED
+)
+
+var query = &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: "SELECT __k0 FROM batch"}}}
+
+// ofScan returns the chronicle of a job with one stage.
+func ofScan(width int64) *Chronicle {
+	return New(&state.Job{
+		Plan:   &pb.Plan{Stages: []*pb.StagePlan{{Steps: []*pb.Step{query}}}},
+		Stages: []*state.Stage{{}, {Width: plan.Position(width), Weight: width}},
+	}, MaxColumns)
+}
+
+func near(got, want float32) bool { return math.Abs(float64(got/want-1)) < 0.001 }
+
+// Each of 1,000 workers finishes a batch of 7 records every second, and one attempt fails.
+func TestTenMillionBatches(t *testing.T) {
+	longtest.Skip(t)
+	const workers = 1000
+	batches := longtest.Size(200_000, 10_000_000)
+	c, at := ofScan(int64(batches)), plan.Time(0)
+	o := &pb.Outcome{
+		Kind: plan.KindProcess, Range: &pb.Range{Stage: 1}, Counters: &pb.Counters{RecordsIn: 7},
+		Elapsed: durationpb.New(time.Second), StepTimes: []*durationpb.Duration{durationpb.New(time.Millisecond)},
+	}
+	var names [workers]plan.WorkerID
+	var attempts [workers]Attempt
+	for i := range batches + workers {
+		at += second / workers
+		w, how := i%workers, done
+		if i == batches/2 {
+			how = failed
+		}
+		if a := &attempts[w]; a.Begun() {
+			c.Read(a, 7, at)
+			c.End(a, how, at)
+			c.Done(o, at)
+		} else {
+			names[w] = plan.WorkerID(fmt.Sprint("w", w))
+		}
+		if i < batches {
+			attempts[w] = c.Begin(names[w], 1, 1, at)
+		}
+	}
+	d := c.Detail(nil, 0, at, 0)
+	samples, rows := d.Timeline.Samples, d.Timeline.Rows
+	if len(samples) > 240 || len(rows) != 24 || proto.Size(d) > 20_000 {
+		t.Fatalf("got %d columns, %d rows and %d bytes", len(samples), len(rows), proto.Size(d))
+	}
+	var sampled, drawn, red int
+	for _, s := range samples {
+		sampled += int(s.Batches)
+	}
+	for _, r := range rows {
+		for _, s := range r.Spans {
+			if drawn += int(s.Attempts); s.Outcome == failed {
+				red += int(s.To - s.From)
+			}
+		}
+	}
+	if sampled != batches || drawn != batches || red != 1 {
+		t.Errorf("got %d batches in samples, %d in spans, and %d failed cells; want %d and 1", sampled, drawn, red, batches)
+	}
+	for _, s := range samples[2 : len(samples)-3] {
+		got := []float32{s.BusySlots, s.RecordsPerSecond, s.BatchRecords, s.BatchSeconds, s.DelaySeconds}
+		if want := []float32{1000, 7000, 7, 1, 0.001}; !slices.EqualFunc(got, want, near) {
+			t.Fatalf("a sample has %v, want %v", got, want)
+		}
+	}
+	if s := d.Stages[0]; s.SlotTime.Seconds != int64(batches) || s.Steps[0].Time.Seconds != int64(batches/1000) {
+		t.Errorf("the stage has %v", s)
+	}
+}
+
+func TestWorkersShareTheRows(t *testing.T) {
+	for _, test := range []struct{ workers, slots, rowsOfFirst, named int }{{2, 4, 4, 8}, {1, 64, 24, 24}, {3, 32, 8, 24}, {24, 4, 1, 24}, {25, 4, 1, 23}} {
+		c := ofScan(1)
+		var running []Running
+		for i := range test.workers * test.slots {
+			a := c.Begin(plan.WorkerID(fmt.Sprint(i/test.slots)), 1, 1, 0)
+			running = append(running, Running{Attempt: &a})
+		}
+		rows, count, attempts := c.Detail(running, 0, second, 0).Timeline.Rows, map[string]int{}, 0
+		for _, r := range rows {
+			count[r.Worker]++
+			attempts += int(r.Spans[0].Attempts)
+		}
+		if count["0"] != test.rowsOfFirst || len(rows)-count[""] != test.named || attempts != len(running) {
+			t.Errorf("%+v: got rows %v with %d attempts", test, count, attempts)
+		}
+	}
+}
+
+func TestAStreamKeepsItsLargestLag(t *testing.T) {
+	c := ofScan(1)
+	a := c.Begin("w", 1, 1, 0)
+	for i, lag := range []time.Duration{1, 9, 2} {
+		c.Stream(&a, &pb.StreamStatus{Lag: durationpb.New(lag * time.Second), EpochRecords: 5}, plan.Time(i)*second)
+	}
+	s := c.Detail(nil, 0, 3600*second, 0).Timeline.Samples
+	if s[0].LagSeconds != 9 || s[1].LagSeconds != 2 || s[1].BatchRecords != 5 {
+		t.Errorf("the first samples are %v", s[:2])
+	}
+}
+
+func TestAFrequentErrorIsFoundAmongRareOnes(t *testing.T) {
+	c := ofScan(1)
+	for i := range 300 {
+		c.Failed(nil, strings.Repeat("x", i+1), second)
+		if i >= 200 {
+			c.Failed(nil, fmt.Sprintf(`/in/a.csv, byte %d: "a %s" isn't a number`, i, strings.Repeat("y", i)), second)
+		}
+	}
+	got := c.Detail(nil, 0, second, 0).Errors
+	if len(got) != 10 || got[0].Failures != 100 || !strings.Contains(got[0].Message, "byte 299") {
+		t.Errorf("got %d errors, the first is %v", len(got), got[0])
+	}
+}
+
+func TestStripNamesFilesWithoutSecrets(t *testing.T) {
+	c := ofScan(4000)
+	c.job.Plan.Fragments = []*pb.Fragment{{Name: "a.csv", Extent: 1000}, {Path: "https://me:secret@host/b.csv?sig=secret", Extent: 3000}}
+	strip := c.strip(nil, 0)
+	if a, b := strip[99].File, strip[100].File; a != "a.csv" || b != "https://host/b.csv" {
+		t.Errorf("got %q and %q", a, b)
+	}
+}
+
+func TestMarksOfBadRecordsAreBounded(t *testing.T) {
+	c := ofScan(1_000_000)
+	for at := plan.Position(0); at < 1_000_000; at += 100 {
+		c.MarkBad(1, at, at+1)
+	}
+	if n := len(c.stages[1].bad.List); n > 2*maxCells {
+		t.Errorf("got %d marks", n)
+	}
+}
+
+func TestStagesHaveTheUsersWords(t *testing.T) {
+	program := &pb.Step{Processor: &pb.Step_Command{Command: &pb.CommandStep{Argv: []string{"/bin/curl", "secret"}}}}
+	p := &pb.Plan{Stages: []*pb.StagePlan{
+		{Name: "1", Steps: []*pb.Step{query, program}}, {Name: "2", Steps: []*pb.Step{query}},
+		{Name: "revenue"}, {Name: "revenue", Input: pb.StageInput_STAGE_INPUT_COLLECT},
+	}}
+	for i, want := range []string{"curl", "query", "revenue", "revenue (merge)"} {
+		if got := stageName(p, i+1); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}

@@ -72,3 +72,19 @@ stages:
 		t.Error("a round beyond the plan is accepted")
 	}
 }
+
+func TestAStageKeepsItsNameBeforeAQuery(t *testing.T) {
+	spec, err := api.ParseJob([]byte(`
+source: {records: [a]}
+stages: [{name: parse, command: cat}, {name: revenue, sql: SELECT count(*) FROM input}]`), "job.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec}, Deps{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if first, last := plan.Stages[0].Name, lastOf(plan.Stages).Name; first != "parse" || last != "revenue" {
+		t.Errorf("the stages are %s and %s, want parse and revenue", first, last)
+	}
+}

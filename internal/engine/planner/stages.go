@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -123,8 +124,18 @@ func (b *builder) open() *pb.StagePlan {
 		}
 		b.stages = append(b.stages, b.current)
 	}
-	b.current.Name = b.name
+	if !b.keepsName() {
+		b.current.Name = b.name
+	}
 	return b.current
+}
+
+// keepsName reports whether a query joins the only stage that has a name which the user has given.
+func (b *builder) keepsName() bool {
+	name := b.current.GetName()
+	given := strings.Trim(name, "0123456789.") != "" && len(b.current.GetSteps()) > 0
+	elsewhere := slices.ContainsFunc(b.stages, func(s *pb.StagePlan) bool { return s != b.current && s.GetName() == name })
+	return given && !elsewhere && b.last.stage.GetSql() != ""
 }
 
 // begin appends a stage that names its own inputs. It takes the next step, and in is that step's input.

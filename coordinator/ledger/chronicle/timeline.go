@@ -172,8 +172,8 @@ const stalledAfter = 5 * time.Second
 // unreported estimates the records that an attempt has read since its last report. Without them,
 // every running job would seem to have just slowed down.
 func (c *Chronicle) unreported(a *Attempt, at plan.Time) float64 {
-	records, took, since := a.records, a.counted.Sub(a.began), at.Sub(a.counted)
-	if g := c.job.Stages[a.stage]; took == 0 {
+	records, took, since := a.records, at.Sub(a.began), at.Sub(a.counted)
+	if g := c.job.Stages[a.stage]; a.counted == a.began { // it has reported nothing yet
 		records, took = g.Sum.GetRecordsIn(), g.Elapsed
 	}
 	if took <= 0 || since > stalledAfter {

@@ -27,8 +27,8 @@ long: ## Run all tests, with clusters, servers (scripts/servers) and large sizes
 	LONG_TESTS=1 go test -timeout 30m ./...
 
 # The tests of cmd/millrace only start programs that are built without the detector.
-# internal/tests/combos/tpc runs the same code as combos. The other packages in NO_RACE start no goroutines.
-NO_RACE = cmd/millrace|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
+# internal/tests/combos/tpc and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
+NO_RACE = cmd/millrace|internal/tests/busy|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
 race: ## Run the tests with the race detector.
 	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
 

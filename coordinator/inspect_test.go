@@ -38,10 +38,11 @@ func TestOverviewCountsAndRemembers(t *testing.T) {
 		f.plan(planOf(3))
 		f.grants(3)
 		waits := w.submit("", func(s *pb.JobSpec) { s.Labels = map[string]string{"disk": "fast"} })
+		w.attach("idle", 1)
 		advance(11 * time.Minute)
 		o := w.inspect().Overview
 		got := fmt.Sprint(o.Workers, o.Slots, o.BusySlots, o.RunningJobs, o.WaitingJobs, len(o.History), o.History[0].BusySlots)
-		if want := "1 4096 3 1 1 120 3"; got != want {
+		if want := "2 8192 3 1 1 120 3"; got != want {
 			t.Errorf("got %s, want %s", got, want)
 		}
 		if a := o.Attention; len(a) != 1 || a[0].Job != waits.Id || !strings.Contains(a[0].Text, "disk") {

@@ -7,7 +7,7 @@ type Usage struct{ Workers, Slots, Busy int }
 
 // Usage returns the current use of the workers. It leaves out a worker that only plans.
 func (l *Ledger) Usage() (u Usage) {
-	for w := range l.loads { // the order doesn't affect the sums
+	for _, w := range l.fleet.All() {
 		if w.Attached && string(w.Worker) != l.cfg.Planner {
 			u.Workers, u.Slots, u.Busy = u.Workers+1, u.Slots+w.Slots, u.Busy+min(w.Taken, w.Slots)
 		}

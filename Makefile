@@ -6,7 +6,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos tpc buckets pools large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel bench check
+.PHONY: help build release image test long race sim combos tpc buckets pools large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -92,6 +92,11 @@ notebook: ## Run examples/notebook, with a real model and a cluster.
 
 wheel: ## Build the release for this processor, and try its wheel without Go.
 	scripts/release $$(go env GOHOSTARCH)
+
+pictures: ## Take the docs' pictures of the web page; those of all views go into bin/pictures.
+	mkdir -p bin/pictures
+	LONG_TESTS=1 go test ./cmd/millrace -run TestBrowser -pictures "$(CURDIR)/bin/pictures"
+	cp bin/pictures/job-light.png bin/pictures/cluster-light.png docs/pictures
 
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench

@@ -116,8 +116,8 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 var mayImport = map[string][]string{
 	"cmd":               {"internal/cli", "worker"},
 	"examples":          {"cmd", "worker", "api"},
-	"internal/cli":      append([]string{"internal/runner", "internal/view", "internal/web", "internal/embedded", "internal/placeholder", "internal/pool"}, processes...),
-	"internal/web":      {"internal/view", "internal/runner/output", "internal/identity", "api"},
+	"internal/cli":      append([]string{"internal/runner", "internal/view", "internal/web", "internal/mask", "internal/embedded", "internal/placeholder", "internal/pool"}, processes...),
+	"internal/web":      {"internal/view", "internal/runner/output", "internal/mask", "internal/identity", "api"},
 	"internal/pool":     {"api"},
 	"internal/view":     {"api"},
 	"internal/runner":   append([]string{"internal/embedded", "internal/view", "internal/origin", "internal/originv1", "internal/pool/ssh"}, processes...),

@@ -8,12 +8,13 @@ import (
 	"sync"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/web"
 )
 
 // runWithPage runs a job that has --web or --report.
 func (a *app) runWithPage(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
-	r.page = &web.Run{}
+	r.page = &web.Run{Secrets: mask.Of(job.Spec)}
 	r.out.SetPreview(&r.page.Preview)
 	r.observe = r.page.Attach
 	if o.web {

@@ -79,7 +79,7 @@ func (p *poller) forget() {
 // refresh answers a question, and as many of the others as fit into the same call.
 func (p *poller) refresh(first *question, others []*question) {
 	all, asked := proto.CloneOf(first.request), []*question{first}
-	for _, q := range others {
+	for _, q := range slices.SortedFunc(slices.Values(others), oldestFirst) {
 		if q != first && fit(all, q.request) {
 			proto.Merge(all, q.request)
 			asked = append(asked, q)
@@ -99,6 +99,8 @@ func (p *poller) refresh(first *question, others []*question) {
 		}
 	}
 }
+
+func oldestFirst(a, b *question) int { return a.answered.Compare(b.answered) }
 
 func fit(a, b *pb.InspectRequest) bool {
 	return max(len(a.Jobs)+len(b.Jobs), len(a.JobLists)+len(b.JobLists), len(a.WorkerLists)+len(b.WorkerLists)) <= api.MaxQuestions

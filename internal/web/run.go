@@ -11,6 +11,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/web/page"
 )
@@ -20,6 +21,8 @@ import (
 type Run struct {
 	// Preview must be given to the writer of the job's result.
 	Preview output.Preview
+	// Secrets are hidden in the program output. The coordinator masks everything else.
+	Secrets mask.Secrets
 
 	mu      sync.Mutex // held during a call, so that the coordinator outlives the call
 	id      string
@@ -61,7 +64,7 @@ func (r *Run) JobID() string {
 func (r *Run) AddOutput(entry *pb.LogEntry) {
 	r.outputMu.Lock()
 	defer r.outputMu.Unlock()
-	r.output.add(proto.CloneOf(entry))
+	r.output.add(mask.Message(r.Secrets, entry))
 }
 
 func (r *Run) entries() []*pb.LogEntry {

@@ -1,0 +1,141 @@
+//go:build unix
+
+package main_test
+
+import (
+	"io"
+	"net/http"
+	"net/url"
+	"os"
+	"path"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+const (
+	hostileFile = `"'><img src=x onerror=alert(1)>`
+	hostile     = `</title></svg></pre></script>` + hostileFile
+	envSecret   = "swordfish-4711"
+)
+
+func (w *world) writeHostile() { w.write("hostile/"+hostileFile+".txt", hostile+"\n"+hostile+" bad\n") }
+
+// hostileJob returns the arguments of a job that prints script and a secret, and fails for its second record.
+func hostileJob(flags ...string) []string {
+	return append(flags, "--name", hostile, "--env", "WORD="+envSecret, "--retries", "0", "--each-line", "--shell",
+		"--command", `echo said {} $WORD >&2; case {} in *bad) exit 3; esac; echo {}`, "hostile")
+}
+
+// web starts `millrace web`, and returns its link.
+func (c *cluster) web(flags ...string) string {
+	p := c.spawn(millrace, append([]string{"web", "--page", "127.0.0.1:0"}, flags...)...)
+	link, err := p.out.ReadString('\n')
+	if err != nil {
+		c.Fatal(err, p.log)
+	}
+	return strings.TrimSpace(link)
+}
+
+// runWithPage starts `millrace run --web`.
+func (c *cluster) runWithPage(args ...string) (_ *process, link string) {
+	p := c.spawn(millrace, append([]string{"run", "--web"}, args...)...)
+	c.waitForLog(p, "watch the job at", "\n")
+	return p, regexp.MustCompile(`http://\S+`).FindString(p.log.String())
+}
+
+func (c *cluster) closePage(p *process, status int) {
+	c.Helper()
+	c.waitForLog(p, "Ctrl-C")
+	p.cmd.Process.Signal(os.Interrupt)
+	c.exits(p, status)
+}
+
+// request gets a page, or posts to it if there is a key. It checks the status.
+func (w *world) request(status int, address string, key ...string) string {
+	w.Helper()
+	send := http.Get
+	if key != nil {
+		send = func(address string) (*http.Response, error) { return http.PostForm(address, url.Values{"key": key}) }
+	}
+	got, err := send(address)
+	if err != nil {
+		w.Fatal(err)
+	}
+	defer got.Body.Close()
+	body, err := io.ReadAll(got.Body)
+	if err != nil || got.StatusCode != status {
+		w.Fatalf("%s: status %d, want %d: %v\n%s", address, got.StatusCode, status, err, body)
+	}
+	return string(body)
+}
+
+// firstPage returns the address to which a printed link leads.
+func (w *world) firstPage(link string) string {
+	to := regexp.MustCompile(`<a href="/(.*?)"`).FindStringSubmatch(w.request(http.StatusOK, link))
+	return strings.TrimSuffix(link, path.Base(link)) + to[1]
+}
+
+// pageHas checks that a page has the texts, and neither a secret nor an attacker's element.
+func (w *world) pageHas(html string, texts ...string) {
+	w.Helper()
+	_, body, _ := strings.Cut(html, "<body")
+	for _, text := range texts {
+		if !strings.Contains(body, text) {
+			w.Errorf("%q is missing from:\n%s", text, body)
+		}
+	}
+	if found := regexp.MustCompile(".{0,200}(<img src=x|" + envSecret + ")").FindString(html); found != "" {
+		w.Errorf("the page has %s", found)
+	}
+}
+
+func TestWebHasTheRightsOfItsUser(t *testing.T) {
+	c := secured(t)
+	for role, status := range map[string]int{"client": http.StatusForbidden, "operator": http.StatusOK} {
+		link := c.web(asClient(role)...)
+		c.request(status, c.firstPage(link)+"workers/w1/cordon", link)
+		c.waitForLog(c.coordinator, "msg=audit", "who="+role, "call=CordonWorkers")
+	}
+	c.want(c.run("web", "--page", "0.0.0.0:7480"), 2, "", "ssh -L")
+	c.fails(c.as("client", "report", "nobody"), "there is no job nobody")
+}
+
+func TestWebOfARun(t *testing.T) {
+	c := &cluster{world: parallel(t, nil)}
+	c.fifo("gate")
+	p, link := c.runWithPage("--command", "cat {}", ":::", "gate")
+	job := c.firstPage(link)
+	root, _, _ := strings.Cut(job, "jobs/")
+	c.request(http.StatusConflict, root+"workers/local/drain", link)
+	c.request(http.StatusOK, job+"/cancel", link)
+	c.waitForLog(p, "Ctrl-C")
+	c.pageHas(c.request(http.StatusOK, job+"/report"), `data-state="cancelled"`)
+	c.pageHas(c.request(http.StatusOK, root), path.Base(job))
+	c.request(http.StatusConflict, job+"/pause", link)
+	c.closePage(p, 1)
+
+	// An interruption stops the coordinator of a stored job at once.
+	p, _ = c.runWithPage("--store", "state", "--report", "job.html", "--command", "cat {}", ":::", "gate")
+	p.cmd.Process.Signal(os.Interrupt)
+	c.exits(p, 130)
+	c.pageHas(c.read("job.html"), "cat {}")
+}
+
+func TestReportOfARun(t *testing.T) {
+	w := parallel(t, map[string]string{"mine.html": "<html>"})
+	w.writeHostile()
+	w.want(w.run(hostileJob("run", "--report", "mine.html")...), 2, "", "is not a report")
+	w.want(w.run(hostileJob("run", "--report", "job.html", "--max-bad", "1")...), 1, hostile+"\n")
+	w.pageHas(w.read("job.html"), `data-state="done"`, "said &lt;/title", "&gt; bad", `id="result"`)
+	w.fails(w.run(hostileJob("run", "--report", "job.html", "--max-bad", "0", "-o", "out.txt")...))
+	w.pageHas(w.read("job.html"), `data-state="failed"`, "status 3")
+
+	needSQL(t)
+	for _, file := range []string{"out.csv", "out.parquet"} {
+		w.done(w.run("run", "--report", "job.html", "-o", file, "SELECT 'row,' || range AS label FROM range(50000)"), "")
+		if w.pageHas(w.read("job.html"), ">label<", ">row,0<", ">row,99<"); strings.Contains(w.read("job.html"), "row,100") {
+			t.Errorf("%s: the report has over 100 rows", file)
+		}
+	}
+}

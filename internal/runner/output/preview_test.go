@@ -1,0 +1,31 @@
+package output
+
+import (
+	"io"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func TestPreviewOfText(t *testing.T) {
+	hundred := slices.Repeat([][]string{{"a"}}, 100)
+	for _, c := range []struct {
+		format, text string
+		want         Rows
+	}{
+		{CSV, "", Rows{}},
+		{CSV, "n\n\"a,\nb\"\n\n3\n", Rows{Columns: []string{"n"}, Values: [][]string{{"a,\nb"}, {""}, {"3"}}}},
+		{"", strings.Repeat("a\n", 100), Rows{Values: hundred}},
+		{"", strings.Repeat("a\n", 101), Rows{Values: hundred, More: true}},
+		{"", "a\n" + strings.Repeat("b", 1<<20), Rows{Values: hundred[:1], More: true}},
+		{"", "PNG\x00", Rows{Binary: true}},
+	} {
+		w, p := New(io.Discard, nil), &Preview{}
+		w.Format = c.format
+		w.SetPreview(p)
+		if _, err := io.WriteString(w, c.text); err != nil || !reflect.DeepEqual(p.Rows(), c.want) {
+			t.Errorf("%.20q: %.20v, %v", c.text, p.Rows(), err)
+		}
+	}
+}

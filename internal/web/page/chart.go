@@ -102,6 +102,9 @@ func jobCharts(d *pb.JobDetail) []chart {
 		draw("Processing speed", "records/s", smooth, (*pb.JobSample).GetRecordsPerSecond, perColumn, nil, amount),
 		draw("Delay", "between batches", smooth, (*pb.JobSample).GetDelaySeconds, weight, nil, seconds),
 	}
+	if size := &charts[0]; size.Value == "1" {
+		size.Note = "record"
+	}
 	if job.GetFollows() {
 		target := job.GetStats().GetStream().GetTarget().AsDuration().Seconds()
 		c := draw("Latency", "", len(samples), (*pb.JobSample).GetLagSeconds, perColumn, []float64{target}, seconds)

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"math"
 	"testing"
 	"time"
 
@@ -123,6 +124,7 @@ func (h *hostile) outcome() *pb.Outcome {
 		o.Fence, o.Kind, o.Range = l.GetFence(), l.GetKind(), l.GetRange()
 	}
 	o.Elapsed = &durationpb.Duration{Seconds: h.edgeValue()}
+	o.RateWait, o.RetryTime, o.StepTimes = o.Elapsed, o.Elapsed, []*durationpb.Duration{o.Elapsed, o.Elapsed}
 	o.Counters = &pb.Counters{RecordsIn: h.edgeValue(), RecordsSkipped: h.edgeValue(), Custom: map[string]int64{h.id(): h.edgeValue()}}
 	o.Output = h.output(o.Range, o.Fence)
 	if h.pick(2) == 0 {
@@ -208,7 +210,10 @@ func (h *hostile) sendRequest() {
 	}
 	if h.pick(3) == 0 {
 		r.Heartbeat = &pb.Heartbeat{Sequence: uint64(h.edgeValue()), Progress: []*pb.Progress{{Fence: h.fence(), Records: h.edgeValue()}}}
-		h.omit(r.Heartbeat.Progress[0])
+		p := r.Heartbeat.Progress[0]
+		p.ShareDone = math.Float32frombits(uint32(p.Records)) // -1 becomes NaN
+		p.Stream = &pb.StreamStatus{Lag: &durationpb.Duration{Seconds: p.Records}, EpochRecords: p.ShareDone}
+		h.omit(p)
 	}
 	for range h.pick(3) {
 		r.Outcomes = append(r.Outcomes, h.outcome())
@@ -327,6 +332,7 @@ func FuzzHostileWorker(f *testing.F) {
 		for _, j := range h.ledger.State().Jobs {
 			v, _ := h.ledger.Job(j.ID, h.now)
 			wire.Job(v, fmt.Sprint(v.ID))
+			h.ledger.Detail(j.ID, h.now)
 			wire.Explained(v, h.ledger.Explain(v.ID))
 			wire.Running(v.Plan, h.ledger.Leases(v.ID, maxRunning, h.now))
 			if _, err := (&replay{l: h.leader, job: v.Job}).batch(nil); err != nil && api.CodeOf(err) == api.Internal {

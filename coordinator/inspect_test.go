@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
@@ -51,6 +53,44 @@ func TestOverviewCountsAndRemembers(t *testing.T) {
 		_, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: make([]string, api.MaxQuestions+1)})
 		w.wantError("too many questions", err, api.Invalid)
 	})
+}
+
+func TestALateStreamAsksForAttention(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.attach("w", 1)
+		id := w.submit("", func(s *pb.JobSpec) {
+			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
+		}).Id
+		p := planOf(9)
+		p.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
+		f.credit(2)
+		f.plan(p)
+		lease := f.grant()
+		check := func(when string, want int) {
+			advance(time.Second)
+			answer := w.inspect(id)
+			o, reasons := answer.Overview, answer.Jobs[0].Job.Stats.Reasons
+			if int(o.StreamsBehind) != want || strings.Count(fmt.Sprint(o.Attention), "9s behind") != want || len(reasons) != want {
+				t.Errorf("%s: got %v and %v", when, o, reasons)
+			}
+		}
+		for late, lag := range []time.Duration{time.Second, 9 * time.Second} {
+			status := &pb.StreamStatus{Lag: durationpb.New(lag), Target: durationpb.New(time.Second)}
+			f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Progress: []*pb.Progress{{Fence: lease.Fence, Stream: status}}}})
+			check(lag.String(), late)
+		}
+		f.report(&pb.Outcome{Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED})
+		check("without a worker, the lag is unknown", 0)
+	})
+}
+
+func TestAQuarantinedWorkerAsksForAttention(t *testing.T) {
+	in := inspection{workers: []*pb.Worker{
+		{Name: "a", State: pb.WorkerState_WORKER_STATE_CORDONED}, {Name: "b", State: pb.WorkerState_WORKER_STATE_QUARANTINED, Reason: "it fails"},
+	}}
+	if got := in.aboutWorkers(); len(got) != 1 || got[0].Worker != "b" || got[0].Text != "It is quarantined: it fails." {
+		t.Errorf("got %v", got)
+	}
 }
 
 func TestFiltersOfJobs(t *testing.T) {

@@ -169,6 +169,7 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 	default:
 		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job), Spec: e.Spec})
 		l.countEnded(j, -1)
+		delete(l.findings, j.ID)
 		l.startJob(j)
 		l.notifyJob(e.Job)
 		return AnswerOK

@@ -82,11 +82,20 @@ func (l *Ledger) chronicleBegin(x *lease) {
 func (l *Ledger) chronicleProgress(x *lease, p *pb.Progress) {
 	j := x.task.work.job
 	l.chronicleBegin(x)
-	j.chronicle.Read(&x.attempt, p.Records, l.now)
+	l.chronicleRead(x, p.Records)
 	if p.Stream != nil {
 		j.chronicle.Stream(&x.attempt, p.Stream, l.now)
 	}
 	l.chronicleWanted(j)
+}
+
+// chronicleRead notes how many records a lease has read in all.
+func (l *Ledger) chronicleRead(x *lease, records int64) {
+	if x.ranUnseen {
+		x.ranUnseen = false
+		x.attempt.ReadEarlier(records, l.now)
+	}
+	x.task.work.job.chronicle.Read(&x.attempt, records, l.now)
 }
 
 // chronicleEnd notes the end of a lease, unless it has only waited.
@@ -114,7 +123,7 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 		}
 	}
 	if x.kind == plan.KindProcess {
-		c.Read(&x.attempt, o.GetCounters().GetRecordsIn(), l.now)
+		l.chronicleRead(x, o.GetCounters().GetRecordsIn())
 	}
 	c.End(&x.attempt, outcome, l.now)
 }

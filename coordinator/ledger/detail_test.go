@@ -48,6 +48,14 @@ func formatDetail(d *pb.JobDetail) (lines []string) {
 	return lines
 }
 
+func formatTopSpeed(d *pb.JobDetail) []string {
+	var top float32
+	for _, s := range d.Timeline.GetSamples() {
+		top = max(top, s.RecordsPerSecond)
+	}
+	return []string{fmt.Sprintf("%.0f records/s", top)}
+}
+
 func TestDetailOfManyBatchesIsSmallAndComplete(t *testing.T) {
 	longtest.Skip(t)
 	c := newCluster(1000, 0)

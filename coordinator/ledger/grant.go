@@ -161,7 +161,7 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 		slots = max(slots, 1)
 	}
 	w.Credit--
-	k.meter.Slots = min(l.slotsFor(k), l.coresFor(k))
+	l.meterSlots(k)
 	l.grantSlots(t, w, slots)
 }
 

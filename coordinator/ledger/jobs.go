@@ -128,8 +128,9 @@ type lease struct {
 	recallAt   plan.Time     // when it may next be recalled
 	readopted  bool          // it had ended in this term, so its failure is counted already
 
-	attempt chronicle.Attempt
-	report  *pb.Outcome // the outcome that ends it, unless that is refused
+	attempt   chronicle.Attempt
+	ranUnseen bool        // it was adopted while running, and has not reported since
+	report    *pb.Outcome // the outcome that ends it, unless that is refused
 }
 
 // startJob makes a job live: a new one, a retried one, or one that a new leader finds.
@@ -265,7 +266,7 @@ func (l *Ledger) requeue(j *job) {
 	if ready && j.queue == nil {
 		l.enqueue(j)
 	}
-	j.work.meter.Enter(l.now, l.waitOf(j), j.leases-len(j.work.duplicates))
+	l.meterWait(j)
 	mayLease := ready && !j.user.full()
 	if j.reserved != nil && (!mayLease || !l.needsAll(j, j.reserved)) { // the worker would run empty for nothing
 		l.unreserve(j)

@@ -35,11 +35,24 @@ func (l *Ledger) waitOf(j *job) slow.Wait {
 		return slow.Tail
 	case l.readable(k) < 0:
 		return slow.Reader
-	case j.Settings.Limits.GetConcurrency() > 0 && j.full() && l.fleet.Free > 0:
+	case j.Settings.Limits.GetConcurrency() > 0 && j.full() && l.hasSpareSlots(k):
 		return slow.Limit
 	}
 	return slow.Nothing
 }
+
+// hasSpareSlots reports whether slots are free, and the stage's workers have more than it uses.
+func (l *Ledger) hasSpareSlots(k *work) bool {
+	return l.fleet.Free > 0 && (k.shared() || k.group.slots > k.job.leases)
+}
+
+// meterWait notes what a job waits for from now on.
+func (l *Ledger) meterWait(j *job) {
+	j.work.meter.Enter(l.now, l.waitOf(j), j.leases-len(j.work.duplicates))
+}
+
+// meterSlots notes how many batches of a stage could run at once.
+func (l *Ledger) meterSlots(k *work) { k.meter.Slots = min(l.slotsFor(k), l.coresFor(k)) }
 
 // measured describes a lease for the meter.
 func (x *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
@@ -60,7 +73,7 @@ func (l *Ledger) withCurrentStage(earlier slow.Findings, j *job, at plan.Time) s
 			m.Oldest.Running, m.Oldest.SlowRecord = !j.Phase.Over(), x.slowRecord
 		}
 	}
-	if !j.Phase.Over() {
+	if !j.Phase.Over() && j.leases > 0 { // otherwise the report is out of date
 		m.Stream = k.stream
 	}
 	return earlier.With(k.meter, m)

@@ -189,6 +189,8 @@ func (h *harness) run(line string) []string {
 		}
 	case "detail":
 		h.output = formatDetail(h.l.Detail(h.job(a), h.at))
+	case "top-speed":
+		h.output = formatTopSpeed(h.l.Detail(h.job(a), h.at))
 	case "remaining":
 		v, _ := h.l.Job(h.job(a), h.at)
 		h.output = append(h.output, v.Stats.Remaining.String())

@@ -118,6 +118,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	x := l.assign(t, w, fence, slots)
 	x.gpus = needs.Devices(h.Gpus) & allGPUs(w)
 	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
+	x.ranUnseen = h.Started
 	return true
 }
 
@@ -289,6 +290,8 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	for _, p := range e.Progress {
 		if x := l.leases[plan.FenceOf(p.Fence)]; x != nil && x.worker == w {
 			x.task.work.noteStream(p.Stream)
+			l.meterWait(x.task.work.job)
+			l.meterSlots(x.task.work) // workers come and go during a long batch
 			l.showProgress(x, p)
 			l.progress(x, p)
 			l.chronicleProgress(x, p)

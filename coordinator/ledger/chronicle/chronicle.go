@@ -29,10 +29,14 @@ type Attempt struct {
 	began        plan.Time
 	records      int64 // that the timeline has, up to counted
 	counted      plan.Time
+	earlier      int64 // see ReadEarlier
 }
 
 // Begun reports whether the attempt comes from Begin.
 func (a *Attempt) Begun() bool { return a.row != nil }
+
+// ReadEarlier notes the records that an attempt has read at unknown times. They count for no speed.
+func (a *Attempt) ReadEarlier(records int64, at plan.Time) { a.earlier, a.counted = records, at }
 
 // New returns a chronicle that knows only the job's durable state. Its timeline has at most the
 // given number of columns.
@@ -58,7 +62,7 @@ func (c *Chronicle) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) 
 // Read notes how many records an attempt has read in all.
 func (c *Chronicle) Read(a *Attempt, records int64, at plan.Time) {
 	c.line.advance(at)
-	if records > a.records {
+	if records -= a.earlier; records > a.records {
 		c.line.spread(float64(records-a.records), a.counted)
 		a.records, a.counted = records, at
 	}

@@ -139,6 +139,18 @@ func TestAFrequentErrorIsFoundAmongRareOnes(t *testing.T) {
 	}
 }
 
+func TestErrorsDifferByTheirCodes(t *testing.T) {
+	for _, form := range []string{"sh exited with status %d", "HTTP Error %d: no", "Error code: %d - no", "got HTTP %d"} {
+		c := ofScan(1)
+		for i, code := range []int{429, 429, 404} {
+			c.Failed(nil, fmt.Sprintf("line %d: "+form, i, code), second)
+		}
+		if got, n := c.MostFailures(); n != 2 || !strings.Contains(got, "429") {
+			t.Errorf("got %q %d times, want 429 twice", got, n)
+		}
+	}
+}
+
 func TestStripNamesFilesWithoutSecrets(t *testing.T) {
 	c := ofScan(4000)
 	c.job.Plan.Fragments = []*pb.Fragment{{Name: "a.csv", Extent: 1000}, {Path: "https://me:secret@host/b.csv?sig=secret", Extent: 3000}}

@@ -54,19 +54,30 @@ func (list *errorCounts) of(message string, at plan.Time) *errorCount {
 // kindOf returns a message without the words that vary between records: quoted values, numbers and paths.
 func kindOf(message string) string {
 	var kind strings.Builder
+	var previous string
 	quote := "" // that is open
 	for word := range strings.FieldsSeq(message) {
 		if quote == "" && (word[0] == '"' || word[0] == '\'') {
 			quote, word = word[:1], word[1:]
 		}
 		switch {
-		case quote == "" && !strings.ContainsAny(word, "0123456789/"):
+		case quote == "" && (!strings.ContainsAny(word, "0123456789/") || isCode(previous, word)):
 			kind.WriteString(word)
 		case strings.Contains(word, quote):
 			quote = ""
 		}
+		previous = word
 	}
 	return kind.String()
+}
+
+// isCode reports whether a word is the code of an error, as in "status 7" or "HTTP Error 429:".
+func isCode(previous, word string) bool {
+	switch strings.ToLower(previous) {
+	case "status", "status:", "code", "code:", "error", "http", "httperror:":
+		return len(word) <= len("429:")
+	}
+	return false
 }
 
 // reasonsOf returns the reason of each bad record in a report, or else its message, which may be empty.

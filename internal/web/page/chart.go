@@ -97,9 +97,13 @@ func jobCharts(d *pb.JobDetail) []chart {
 		}
 		return c.draw(means(samples, n, value, weight), limits, format)
 	}
+	speedUnit := "records/s"
+	if d.GetStageCount() > 1 { // the job's own speed counts only its input
+		speedUnit += ", all stages"
+	}
 	charts := []chart{
 		draw("Batch size", "records", maxPoints, (*pb.JobSample).GetBatchRecords, weight, nil, amount),
-		draw("Processing speed", "records/s", smooth, (*pb.JobSample).GetRecordsPerSecond, perColumn, nil, amount),
+		draw("Processing speed", speedUnit, smooth, (*pb.JobSample).GetRecordsPerSecond, perColumn, nil, amount),
 		draw("Delay", "between batches", smooth, (*pb.JobSample).GetDelaySeconds, weight, nil, seconds),
 	}
 	if size := &charts[0]; size.Value == "1" {

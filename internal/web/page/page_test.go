@@ -25,6 +25,15 @@ func render(t *testing.T, f Frame, v View) string {
 	return string(html)
 }
 
+func TestEstimatesOfBadRecordsSaySo(t *testing.T) {
+	for all, want := range map[int64]string{20: "7", 21: "about 7"} {
+		job := &pb.Job{Stats: &pb.JobStats{Counters: &pb.Counters{RecordsSkipped: all}}}
+		if got := badRecords(job, &pb.ErrorCount{BadRecords: 7}); got != want {
+			t.Errorf("of %d: got %q, want %q", all, got, want)
+		}
+	}
+}
+
 // longest has the lengths of the API's longest lists. Other lists get 3 entries.
 var longest = map[string]int{
 	"Overview.attention": 20, "Overview.history": 120, "Overview.pools": 20, "WorkerList.workers": 100, "ListJobsResponse.jobs": Rows,

@@ -91,6 +91,14 @@ func (r room) output(entries []*pb.LogEntry) string {
 	return r.tail(16_000, strings.TrimRight(b.String(), "\n"))
 }
 
+// badRecords formats the number of bad records with an error. A batch reports only its first errors.
+func badRecords(job *pb.Job, e *pb.ErrorCount) string {
+	if e.GetBadRecords() > 0 && job.GetStats().GetCounters().GetRecordsSkipped() > api.MaxBadRecords {
+		return "about " + number(e.GetBadRecords())
+	}
+	return number(e.GetBadRecords())
+}
+
 // examples returns a job's first bad records.
 func examples(j Job) (records []*pb.BadRecord) {
 	const most = 20

@@ -91,7 +91,7 @@ func (r room) functions() template.FuncMap {
 
 		"title": title, "state": view.JobState, "percent": percent, "sentence": sentence, "pace": pace, "figures": figures,
 		"ended": api.Ended, "failureHint": view.FailureHint, "warnings": view.Warnings, "clusterSentence": clusterSentence,
-		"eventTime": eventTime,
+		"eventTime": eventTime, "badRecords": badRecords,
 
 		"strip": r.strip, "timeline": timelineOf, "plan": r.plan, "slots": slotsOf,
 		"jobCharts": jobCharts, "slotChart": slotChart, "workerChart": workerChart,

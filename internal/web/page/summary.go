@@ -77,6 +77,7 @@ func pace(job *pb.Job) string {
 	switch {
 	case job.GetPaused():
 		return ""
+	case stats.GetStream() != nil && stats.GetBatchesRunning() == 0: // its last report is out of date
 	case stats.GetStream() != nil:
 		text += " · " + lag(stats.GetStream()) + " behind"
 	case stats.GetRemaining() != nil:

@@ -88,6 +88,13 @@ type found struct {
 
 // read writes the result of a job, from the position in the request.
 func (l *leader) read(ctx context.Context, id plan.JobID, from *pb.ReadResultRequest, to resultWriter) error {
+	if allowsStale(ctx) {
+		secrets, err := l.askSecrets(ctx, id)
+		if err != nil {
+			return err
+		}
+		to = withheld{to, secrets}
+	}
 	r := &reading{l: l, id: id, to: to, peeks: allowsStale(ctx), version: from.Version, skip: int64(min(from.GetSkipOutputs(), 1<<62)), buffer: l.c.newFrameBuffer(ctx)}
 	return l.subscribe(ctx, id, l.readers, r.run)
 }

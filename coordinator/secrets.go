@@ -5,6 +5,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -49,17 +50,35 @@ func (l *leader) secretsOf(ctx context.Context, ref specRef) (mask.Secrets, erro
 	return secrets, nil
 }
 
+// askSecrets is secretsOf for a caller that has only the job's ID.
+func (l *leader) askSecrets(ctx context.Context, id plan.JobID) (mask.Secrets, error) {
+	ref, err := askJob(ctx, l, id, func(j *state.Job) (specRef, error) { return specRefOf(j), nil })
+	if err != nil {
+		return nil, err
+	}
+	return l.secretsOf(ctx, ref)
+}
+
+// withheld ends the stale read of a result before a secret. Masking would damage encoded records.
+type withheld struct {
+	resultWriter
+	secrets mask.Secrets
+}
+
+func (w withheld) take(frame []byte) error {
+	if w.secrets.In(frame) {
+		return api.Errorf(api.Forbidden, "it contains a value of --env, which pages don't show; millrace result prints it")
+	}
+	return w.resultWriter.take(frame)
+}
+
 // forDisplay makes a stale read's send function hide the job's secrets. Other reads get the exact bytes.
 func forDisplay[M proto.Message](ctx context.Context, l *leader, id plan.JobID, send func(M) error) func(M) error {
 	if !allowsStale(ctx) {
 		return send
 	}
 	return func(m M) error {
-		ref, err := askJob(ctx, l, id, func(j *state.Job) (specRef, error) { return specRefOf(j), nil })
-		if err != nil {
-			return err
-		}
-		secrets, err := l.secretsOf(ctx, ref)
+		secrets, err := l.askSecrets(ctx, id)
 		if err != nil {
 			return err
 		}

@@ -160,6 +160,7 @@ func (b *tab) check(name string) {
 	b.Helper()
 	// axe-core needs a page that stands still, and a hidden page asks for no updates.
 	b.eval("Object.defineProperty(document, 'hidden', {value: true})")
+	b.eval("DOMParser.prototype.parseFromString = () => document") // an answer that is under way changes nothing
 	if found := innerWords.FindString(b.eval("document.querySelector('main').textContent")); found != "" {
 		b.Errorf("%s has an inner word: %s", name, found)
 	}

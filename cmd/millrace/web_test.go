@@ -101,6 +101,15 @@ func TestWebHasTheRightsOfItsUser(t *testing.T) {
 	c.fails(c.as("client", "report", "nobody"), "there is no job nobody")
 }
 
+func TestReportFromAClusterHasNoSecret(t *testing.T) {
+	c := parallel(t, map[string]string{"in.txt": "a\n"}).newCluster(1)
+	id := c.begin("--env", "WORD="+envSecret, "--shell", "--command", "echo said $WORD >&2; echo $WORD", "in.txt")
+	c.ends(id, "done")
+	c.eventually("the output is stored", func() bool { return strings.Contains(c.run("logs", id).stdout, envSecret) })
+	c.pageHas(c.run("report", id, "-o", "-").stdout, "said (hidden)", "contains a value of --env")
+	c.done(c.run("result", id), envSecret+"\n")
+}
+
 func TestWebOfARun(t *testing.T) {
 	c := &cluster{world: parallel(t, nil)}
 	c.fifo("gate")
@@ -130,6 +139,9 @@ func TestReportOfARun(t *testing.T) {
 	w.pageHas(w.read("job.html"), `data-state="done"`, "said &lt;/title", "&gt; bad", `id="result"`)
 	w.fails(w.run(hostileJob("run", "--report", "job.html", "--max-bad", "0", "-o", "out.txt")...))
 	w.pageHas(w.read("job.html"), `data-state="failed"`, "status 3")
+
+	w.done(w.run("run", "--report", "job.html", "--env", "WORD="+envSecret, "--shell", "--command", "echo is $WORD", "mine.html"), "is "+envSecret+"\n")
+	w.pageHas(w.read("job.html"), "is (hidden)")
 
 	needSQL(t)
 	for _, file := range []string{"out.csv", "out.parquet"} {

@@ -3,12 +3,14 @@ package cli
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"sync"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/internal/web"
 )
 
@@ -33,7 +35,10 @@ func (a *app) runWithPage(ctx context.Context, r *reporter, job *newJob, o *runO
 		err = cmp.Or(writeReport(context.WithoutCancel(ctx), r.pageFile, r.page, id), err)
 	}
 	if o.web && ctx.Err() == nil {
-		a.stdout.Close() // the next program in a pipeline waits for the end of the result
+		a.stdout.Close()                     // the next program in a pipeline waits for the end of the result
+		if errors.Unwrap(err) != nil { // such as a full disk, which the page doesn't show
+			fmt.Fprintln(a.stderr, "millrace:", view.PlainLines(err.Error()))
+		}
 		fmt.Fprintln(a.stderr, "millrace: the page stays open until you press Ctrl-C")
 		<-ctx.Done()
 	}

@@ -4,10 +4,12 @@
 package mask
 
 import (
+	"bytes"
 	"cmp"
 	"maps"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 
@@ -22,6 +24,12 @@ const Hidden = "(hidden)"
 // "1" or "true", occur by chance.
 const minSecret = 6
 
+// minPart is the length of the shortest rest of a cut value that is hidden.
+const minPart = 10
+
+// ellipsis marks where a text was cut.
+const ellipsis = "…"
+
 // Secrets are the values that must not be shown of one job, the longest first. Even nil hides
 // passwords in their usual forms, and the values in lists of environment variables.
 type Secrets []string
@@ -32,6 +40,13 @@ func Of(spec *pb.JobSpec) Secrets {
 	for _, stage := range api.Stages(spec) {
 		values = slices.AppendSeq(values, maps.Values(stage.GetCommandOptions().GetEnv()))
 		values = slices.AppendSeq(values, maps.Values(stage.GetPythonOptions().GetEnv()))
+	}
+	for _, value := range values { // an error may quote a value, or repeat only one of its lines
+		quoted := strconv.Quote(value)
+		values = append(values, quoted[1:len(quoted)-1], strings.ReplaceAll(value, `\`, `\\`))
+		for line := range strings.Lines(value) {
+			values = append(values, strings.TrimSpace(line))
+		}
 	}
 	_, address, _ := strings.Cut(spec.GetSink().GetWebhook().GetUrl(), "://")
 	_, path, _ := strings.Cut(address, "/") // chat services put their key there
@@ -48,13 +63,14 @@ type form struct {
 
 var forms = sync.OnceValue(func() []form {
 	const (
-		quoted = `'[^'\n]+'|"[^"\n]+"`
+		quoted = `'[^'\n]+['…]|\\?"[^"\n]+["…]`
 		value  = `(?:` + quoted + `|[^\s'"&;=$({][^\s'"&;]*)` // not a variable or a placeholder
 	)
-	words := []string{"password", "passwd", "secret", "token", "api_key", "api-key", "apikey", "access_key", "signature"}
+	words := []string{"password", "passwd", "secret", "token", "api_key", "api-key", "apikey", "access_key", "access-key",
+		"secret_key", "secret-key", "passphrase", "_pwd", "signature"}
 	word := `(?:` + strings.Join(words, "|") + `)`
 	return []form{
-		{[]string{"@"}, regexp.MustCompile(`(://[^\s:/'"]*:)(?:\d+|\d*[^\s'"/\d][^\s'"]*)(@)`)}, // digits and a slash are a port
+		{[]string{"@", ellipsis}, regexp.MustCompile(`(://[^\s:/'"]*:)(?:\d+|\d*[^\s'"/\d][^\s'"]*)([@…])`)}, // digits and a slash are a port
 		{words, regexp.MustCompile(`(?i)(` + word + `=|--[\w-]*` + word + ` +|x-[\w-]*` + word + `: *)` + value)},
 		{words, regexp.MustCompile(`(?i)(` + word + `(?: += *|['"]: *))(?:` + quoted + `)`)},
 		{[]string{"sig="}, regexp.MustCompile(`([?&]sig=)` + value)},
@@ -71,7 +87,6 @@ const maxPassword = 256
 
 // Start is Text with a limit in bytes. An ellipsis marks a text that was cut.
 func (s Secrets) Start(text string, limit int) (_ string, cut bool) {
-	const ellipsis = "…"
 	text = s.withoutValues(text)
 	if cut = len(text)-maxPassword > limit; cut {
 		text = text[:limit+maxPassword]
@@ -86,7 +101,36 @@ func (s Secrets) withoutValues(text string) string {
 	for _, value := range s {
 		text = strings.ReplaceAll(text, value, Hidden)
 	}
+	if len(s) == 0 || len(text) < minPart {
+		return text
+	}
+	parts := strings.Split(text, ellipsis)
+	for i, part := range parts {
+		parts[i] = s.withoutCutValues(part)
+	}
+	return strings.Join(parts, ellipsis)
+}
+
+// withoutCutValues hides the rest of a value at either end of a text. Workers shorten errors and
+// output before they are masked.
+func (s Secrets) withoutCutValues(text string) string {
+	for _, value := range s {
+		if len(value) <= minPart {
+			break
+		}
+		if i := strings.LastIndex(text, value[:minPart]); i >= 0 && strings.HasPrefix(value, text[i:]) {
+			text = text[:i] + Hidden
+		}
+		if i := strings.Index(text, value[len(value)-minPart:]); i >= 0 && strings.HasSuffix(value, text[:i+minPart]) {
+			text = Hidden + text[i+minPart:]
+		}
+	}
 	return text
+}
+
+// In reports whether data contains one of the values.
+func (s Secrets) In(data []byte) bool {
+	return slices.ContainsFunc(s, func(value string) bool { return bytes.Contains(data, []byte(value)) })
 }
 
 func withoutPasswords(text string) string {

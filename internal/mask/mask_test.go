@@ -57,6 +57,19 @@ func TestACutLeavesNoPartOfASecret(t *testing.T) {
 	}
 }
 
+func TestCutAndQuotedSecrets(t *testing.T) {
+	env := map[string]string{"LONG": "ZZ-0123456789-abcdefghij-ZZ", "LINES": "first-ZZ\nsecond-ZZ\n", "ODD": `ZZ"a\bc`}
+	secrets := Of(&pb.JobSpec{Stages: []*pb.Stage{{CommandOptions: &pb.CommandOptions{Env: env}}}})
+	for _, text := range []string{
+		"key ZZ-0123456789… (twice)", "key ZZ-0123456789", "…abcdefghij-ZZ is wrong", "status 3: second-ZZ", `"ZZ\"a\\bc"`, `'ZZ"a\\bc'`,
+		`"tool --password \"ZZ\"" exited`, "tool --password 'ZZ…", "psql postgres://anna:ZZ…", "SECRET_KEY=ZZ MYSQL_PWD=ZZ tool",
+	} {
+		if got := secrets.Text(text); strings.Contains(got, "ZZ") {
+			t.Errorf("%s became %s", text, got)
+		}
+	}
+}
+
 func TestAnExcerptFits(t *testing.T) {
 	for _, files := range []int{1, 100_000} {
 		for _, size := range []int{200, 700, 20_000} {

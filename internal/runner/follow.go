@@ -24,11 +24,7 @@ import (
 func (r *run) follow(ctx, calls context.Context) error {
 	job := r.latest.Load()
 	id := job.GetId()
-	if r.Observe != nil {
-		end := r.Observe(r.client, id)
-		r.endObservation.Store(&end)
-		defer end()
-	}
+	defer r.observe(calls, id)()
 	watching, stopWatching := context.WithCancelCause(calls)
 	defer stopWatching(nil)
 	watched := make(chan error, 1)
@@ -61,10 +57,23 @@ func (r *run) follow(ctx, calls context.Context) error {
 	return cmp.Or(r.outcome(ctx, job, readErr), r.report(calls, job))
 }
 
+// observe shows a job to the observer, unless its cluster was stopped already.
+func (r *run) observe(calls context.Context, id string) (end func()) {
+	r.observing.Lock()
+	defer r.observing.Unlock()
+	if r.Observe == nil || calls.Err() != nil {
+		return func() {}
+	}
+	r.endObservation = r.Observe(r.client, id)
+	return r.endObservation
+}
+
 // interrupt stops a cluster whose job stays in a store. The observer gets a last look at the job.
 func (r *run) interrupt(cluster *embedded.Cluster, cause error) {
-	if end := r.endObservation.Load(); end != nil {
-		(*end)()
+	r.observing.Lock()
+	defer r.observing.Unlock()
+	if r.endObservation != nil {
+		r.endObservation()
 	}
 	cluster.Cancel(cause)
 }

@@ -68,8 +68,8 @@ type run struct {
 	// earlierOutput is the programs' output from before a retry, which is not emitted again.
 	earlierOutput map[logKey]bool
 
-	// endObservation is the latest result of Observe.
-	endObservation atomic.Pointer[func()]
+	observing      sync.Mutex // held during Observe, so that an interruption can't miss its result
+	endObservation func()     // the latest result of Observe
 
 	emitting sync.Mutex
 	ended    bool // the final event was emitted, so later events are dropped

@@ -132,7 +132,7 @@ func (c *Cluster) readResult(ctx context.Context, detail *pb.JobDetail) (_ *page
 	if err != nil {
 		return &page.Result{Note: fmt.Sprintf("The result can't be read: %v.", err)}, api.CodeOf(err) == api.Forbidden
 	}
-	return resultOf(preview), true
+	return resultOf(preview, nil), true // only the coordinator knows the job's secrets
 }
 
 // readOutput returns the end of a job's program output, and whether another read would return the same.

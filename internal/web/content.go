@@ -11,6 +11,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/internal/web/page"
@@ -98,9 +99,20 @@ func resultElsewhere(detail *pb.JobDetail) *page.Result {
 	return nil
 }
 
-func resultOf(preview *output.Preview) *page.Result {
+func masked(secrets mask.Secrets, texts []string) (shown []string) {
+	for _, text := range texts {
+		text, _ = secrets.Start(text, maxRecordBytes)
+		shown = append(shown, text)
+	}
+	return shown
+}
+
+func resultOf(preview *output.Preview, secrets mask.Secrets) *page.Result {
 	rows := preview.Rows()
-	result := &page.Result{Columns: rows.Columns, Rows: rows.Values, More: rows.More}
+	result := &page.Result{Columns: masked(secrets, rows.Columns), More: rows.More}
+	for _, row := range rows.Values {
+		result.Rows = append(result.Rows, masked(secrets, row))
+	}
 	switch {
 	case rows.Binary:
 		result.Note = "The result is not text."

@@ -47,9 +47,12 @@ type question struct {
 func newPoller(inspect inspectFunc) *poller { return &poller{inspect: inspect, now: time.Now} }
 
 // ask returns an answer that is at most pollEvery old. The caller must not change it.
-func (p *poller) ask(request *pb.InspectRequest) (*pb.InspectResponse, error) {
+func (p *poller) ask(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if err := ctx.Err(); err != nil { // or else abandoned requests pile up while the coordinator hangs
+		return nil, err
+	}
 	now := p.now()
 	p.watched = slices.DeleteFunc(p.watched, func(q *question) bool { return now.Sub(q.asked) > watchedFor })
 	for _, q := range p.watched {

@@ -21,7 +21,7 @@ import (
 type Run struct {
 	// Preview must be given to the writer of the job's result.
 	Preview output.Preview
-	// Secrets are hidden in the program output. The coordinator masks everything else.
+	// Secrets are hidden in the result and the program output. The coordinator masks everything else.
 	Secrets mask.Secrets
 
 	mu      sync.Mutex // held during a call, so that the coordinator outlives the call
@@ -140,7 +140,7 @@ func (r *Run) job(ctx context.Context, detail *pb.JobDetail) page.Job {
 	}
 	v := page.Job{Detail: detail, Result: resultElsewhere(detail), Output: r.entries(), Letters: r.letters.first}
 	complete := r.client == nil && job.GetState() == pb.JobState_JOB_STATE_DONE
-	if result := resultOf(&r.Preview); v.Result == nil && (complete || len(result.Rows) > 0) {
+	if result := resultOf(&r.Preview, r.Secrets); v.Result == nil && (complete || len(result.Rows) > 0) {
 		if v.Result = result; !complete {
 			result.Note = "The result is not complete."
 		}

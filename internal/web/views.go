@@ -43,7 +43,7 @@ func filterOf(r *http.Request) page.Filter {
 func (s *Site) home(r *http.Request) (page.View, *pb.Overview, error) {
 	f := filterOf(r)
 	state, _ := api.ParseEnum(pb.JobState(0).Descriptor(), f.State)
-	got, err := s.poller.ask(&pb.InspectRequest{JobLists: []*pb.ListJobsRequest{
+	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{
 		{Limit: page.Rows, Search: f.Search, Live: true},
 		{Limit: page.Rows, Search: f.Search, Ended: true, State: pb.JobState(state), Skip: uint32(f.Skip)},
 	}})
@@ -56,7 +56,7 @@ func (s *Site) home(r *http.Request) (page.View, *pb.Overview, error) {
 func (s *Site) cluster(r *http.Request) (page.View, *pb.Overview, error) {
 	f := filterOf(r)
 	state, _ := api.ParseEnum(pb.WorkerState(0).Descriptor(), f.State)
-	got, err := s.poller.ask(&pb.InspectRequest{WorkerLists: []*pb.WorkerFilter{{Search: f.Search, State: pb.WorkerState(state), Skip: uint32(f.Skip)}}})
+	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{WorkerLists: []*pb.WorkerFilter{{Search: f.Search, State: pb.WorkerState(state), Skip: uint32(f.Skip)}}})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -65,7 +65,7 @@ func (s *Site) cluster(r *http.Request) (page.View, *pb.Overview, error) {
 
 func (s *Site) badRecords(r *http.Request) (page.View, *pb.Overview, error) {
 	f := filterOf(r)
-	got, err := s.poller.ask(&pb.InspectRequest{JobLists: []*pb.ListJobsRequest{{Limit: page.BadJobs, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}}})
+	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{{Limit: page.BadJobs, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}}})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -73,7 +73,7 @@ func (s *Site) badRecords(r *http.Request) (page.View, *pb.Overview, error) {
 	for _, job := range list.GetJobs() {
 		details.Jobs = append(details.Jobs, job.GetId())
 	}
-	got, err = s.poller.ask(details)
+	got, err = s.poller.ask(r.Context(), details)
 	return page.BadRecords{Filter: f, Jobs: got.GetJobs(), Matching: int(list.GetMatching())}, got.GetOverview(), err
 }
 
@@ -83,7 +83,7 @@ func (s *Site) job(r *http.Request) (page.View, *pb.Overview, error) {
 
 func (s *Site) jobView(ctx context.Context, id string) (page.View, *pb.Overview, error) {
 	id = parameter(id)
-	got, err := s.poller.ask(&pb.InspectRequest{Jobs: []string{id}})
+	got, err := s.poller.ask(ctx, &pb.InspectRequest{Jobs: []string{id}})
 	if err != nil {
 		return nil, nil, err
 	}

@@ -121,7 +121,7 @@ func TestTabsShareOneCallPerSecond(t *testing.T) {
 				source.calls = 0
 			}
 			id := fmt.Sprint(i % tabs % jobs)
-			if got, err := p.ask(&pb.InspectRequest{Jobs: []string{id}}); err != nil || got.Jobs[0].Job.Id != id {
+			if got, err := p.ask(t.Context(), &pb.InspectRequest{Jobs: []string{id}}); err != nil || got.Jobs[0].Job.Id != id {
 				t.Fatalf("job %s: %v, %v", id, got, err)
 			}
 			now = now.Add(time.Second / tabs)
@@ -129,6 +129,15 @@ func TestTabsShareOneCallPerSecond(t *testing.T) {
 		if source.calls < seconds || source.calls > seconds*perSecond {
 			t.Errorf("%d jobs: %d calls in %d seconds", jobs, source.calls, seconds)
 		}
+	}
+}
+
+func TestAnAbandonedRequestMakesNoCall(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	source := &echo{}
+	if _, err := newPoller(source.inspect).ask(ctx, &pb.InspectRequest{}); err == nil || source.calls != 0 {
+		t.Errorf("%d calls, %v", source.calls, err)
 	}
 }
 

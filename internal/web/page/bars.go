@@ -135,8 +135,9 @@ func timelineOf(d *pb.JobDetail) *timeline {
 	if len(rows) == 0 || columns == 0 {
 		return nil
 	}
-	t := &timeline{Width: columns * cellWidth, Dense: len(rows) > 12}
-	gap := min(1+columns/50, cellWidth/2)
+	idle, columnSeconds := foldOf(d.GetTimeline()), d.GetTimeline().GetWidth().AsDuration().Seconds()
+	t := &timeline{Width: idle.x(columns), Dense: len(rows) > 12}
+	gap := min(1+t.Width/500, cellWidth/2)
 	used := map[string]bool{}
 	for i, row := range rows {
 		bars := map[string]*dashes{}
@@ -145,7 +146,7 @@ func timelineOf(d *pb.JobDetail) *timeline {
 			if bars[class] == nil {
 				bars[class], used[class] = &dashes{}, true
 			}
-			bars[class].add(int(span.GetFrom())*cellWidth, int(span.GetTo())*cellWidth-gap)
+			bars[class].add(idle.x(int(span.GetFrom())), idle.x(int(span.GetTo()))-gap)
 		}
 		if i == 0 || row.GetWorker() != rows[i-1].GetWorker() {
 			t.Workers = append(t.Workers, timelineWorker{Name: row.GetWorker()})
@@ -156,8 +157,11 @@ func timelineOf(d *pb.JobDetail) *timeline {
 	slices.SortStableFunc(t.Workers, func(a, b timelineWorker) int {
 		return cmp.Compare(cmp.Or(a.Name, "\xff"), cmp.Or(b.Name, "\xff")) // the unnamed row comes last
 	})
-	t.Ticks = ticks(float64(columns) * d.GetTimeline().GetWidth().AsDuration().Seconds())
+	t.Ticks = ticks(float64(columns) * columnSeconds)
 	t.Legend = slices.DeleteFunc(legend(d.GetStages()), func(e legendEntry) bool { return !used[e.Class] })
+	if idle.saved > 0 {
+		idle.mark(t, columnSeconds)
+	}
 	return t
 }
 

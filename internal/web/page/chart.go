@@ -77,12 +77,16 @@ func means(samples []*pb.JobSample, n int, value, weight measure) []float64 {
 // jobCharts returns the charts of batch size, speed and delay, and of the slots or a stream's lag.
 func jobCharts(d *pb.JobDetail) []chart {
 	const maxPoints, batchesPerPoint = 60, 4
+	const minSpeedPoints = 12 // enough to show that a job has stalled
 	job, samples := d.GetJob(), d.GetTimeline().GetSamples()
 	if len(samples) == 0 {
 		return nil
 	}
 	from, to := "start", "now"
 	if api.Ended(job.GetState()) {
+		if !job.GetFollows() && job.GetStats().GetBatchesDone() == 0 {
+			return nil // the charts would be empty
+		}
 		to = "end"
 	}
 	// A batch counts where it ends, so a point with few batches would show only noise.
@@ -103,7 +107,7 @@ func jobCharts(d *pb.JobDetail) []chart {
 	}
 	charts := []chart{
 		draw("Batch size", "records", maxPoints, (*pb.JobSample).GetBatchRecords, weight, nil, amount),
-		draw("Processing speed", speedUnit, smooth, (*pb.JobSample).GetRecordsPerSecond, perColumn, nil, amount),
+		draw("Processing speed", speedUnit, max(smooth, minSpeedPoints), (*pb.JobSample).GetRecordsPerSecond, perColumn, nil, amount),
 		draw("Delay", "between batches", smooth, (*pb.JobSample).GetDelaySeconds, weight, nil, seconds),
 	}
 	if size := &charts[0]; size.Value == "1" {

@@ -161,6 +161,32 @@ func TestSentence(t *testing.T) {
 	}
 }
 
+func TestHangingJobDoesNotLookHealthy(t *testing.T) {
+	stats := &pb.JobStats{BatchesDone: 3, Remaining: durationpb.New(time.Minute), Reasons: []*pb.SlowReason{{Kind: "straggler"}}}
+	d := &pb.JobDetail{
+		Job:      &pb.Job{State: pb.JobState_JOB_STATE_RUNNING, Stats: stats},
+		Timeline: &pb.Timeline{Samples: []*pb.JobSample{{RecordsPerSecond: 9}, {}, {}}},
+	}
+	if got := sentence(d) + pace(d.Job); got != "Running." {
+		t.Errorf("got %q", got)
+	}
+	if line := jobCharts(d)[1].Line; !strings.HasSuffix(line, " 600,100") {
+		t.Errorf("the speed doesn't fall to zero: %s", line)
+	}
+}
+
+func TestTimelineFoldsLongIdleTime(t *testing.T) {
+	for resumed, want := range map[uint32]dashes{95: {{0, 49}, {70, 119}}, 20: {{0, 47}, {200, 997}}} {
+		line := timelineOf(&pb.JobDetail{Timeline: &pb.Timeline{
+			Width: durationpb.New(time.Second), Samples: make([]*pb.JobSample, 100),
+			Rows: []*pb.TimelineRow{{Spans: []*pb.Span{{To: 5}, {From: resumed, To: 100}}}},
+		}})
+		if got := *line.Workers[0].Rows[0]["s0"]; !slices.Equal(got, want) {
+			t.Errorf("resumed at %d: got %v, want %v", resumed, got, want)
+		}
+	}
+}
+
 func TestStripShowsATinyRunningBatch(t *testing.T) {
 	s := room(100).strip([]*pb.StripCell{{Done: 1}, {Done: 0.999, Running: 0.001}, {}, {}})
 	if !slices.Equal(s.Done, dashes{{0, 19}}) || !slices.Equal(s.Running, dashes{{19, 20}}) || len(s.Tips) != 3 {

@@ -3,6 +3,7 @@ package page
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/api"
@@ -46,13 +47,18 @@ func sentence(d *pb.JobDetail) string {
 		return "Waiting" + progress + "."
 	case stats.GetStream() != nil:
 		return "Running, " + lag(stats.GetStream()) + " behind its input. The target is " + duration(stats.GetStream().GetTarget()) + "."
-	case stats.GetRemaining() != nil:
+	case predictable(stats):
 		return word + progress + ", about " + timeLeft(stats) + "."
 	}
 	return word + progress + "."
 }
 
 func lag(s *pb.StreamStatus) string { return seconds(s.GetLag().AsDuration().Seconds()) }
+
+// predictable reports whether the time left is worth showing. While a batch hangs, it only grows.
+func predictable(stats *pb.JobStats) bool {
+	return stats.GetRemaining() != nil && !slices.ContainsFunc(stats.GetReasons(), func(r *pb.SlowReason) bool { return r.GetKind() == "straggler" })
+}
 
 func timeLeft(stats *pb.JobStats) string { return roughly(stats.GetRemaining().GetSeconds()) + " left" }
 
@@ -80,7 +86,7 @@ func pace(job *pb.Job) string {
 	case stats.GetStream() != nil && stats.GetBatchesRunning() == 0: // its last report is out of date
 	case stats.GetStream() != nil:
 		text += " · " + lag(stats.GetStream()) + " behind"
-	case stats.GetRemaining() != nil:
+	case predictable(stats):
 		text += " · " + timeLeft(stats)
 	}
 	return strings.TrimPrefix(text, " · ")
@@ -96,7 +102,7 @@ func figures(job *pb.Job) []figure {
 	if done.GetTotal() > done.GetDone() {
 		input.Note = "of " + number(done.GetTotal())
 	} else if counters.GetBytesIn() > 0 && done.GetUnit() != api.UnitRun {
-		input.Note = view.Size(counters.GetBytesIn())
+		input.Note = "(" + view.Size(counters.GetBytesIn()) + ")"
 	}
 	rate, unit, _ := strings.Cut(speed(stats), " ")
 	batches := figure{Label: "Batches", Value: number(stats.GetBatchesDone())}

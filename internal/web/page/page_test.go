@@ -167,7 +167,7 @@ func TestHangingJobDoesNotLookHealthy(t *testing.T) {
 		Job:      &pb.Job{State: pb.JobState_JOB_STATE_RUNNING, Stats: stats},
 		Timeline: &pb.Timeline{Samples: []*pb.JobSample{{RecordsPerSecond: 9}, {}, {}}},
 	}
-	if got := sentence(d) + pace(d.Job); got != "Running." {
+	if got := sentence(d) + " " + pace(d.Job); got != "Running. slow" {
 		t.Errorf("got %q", got)
 	}
 	if line := jobCharts(d)[1].Line; !strings.HasSuffix(line, " 600,100") {

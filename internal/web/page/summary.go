@@ -88,6 +88,8 @@ func pace(job *pb.Job) string {
 		text += " · " + lag(stats.GetStream()) + " behind"
 	case predictable(stats):
 		text += " · " + timeLeft(stats)
+	case len(stats.GetReasons()) > 0:
+		text += " · slow"
 	}
 	return strings.TrimPrefix(text, " · ")
 }

@@ -2239,7 +2239,8 @@ type ReadResultRequest struct {
 	// has changed since: with FAILED_PRECONDITION after RetryJob, and with ABORTED after a restart
 	// (see SubmitJobRequest.rereads).
 	Version *uint64 `protobuf:"varint,3,opt,name=version,proto3,oneof" json:"version,omitempty"`
-	// See GetJobRequest.allow_stale.
+	// See GetJobRequest.allow_stale. Such a read is for display, and fails if the result has a secret of
+	// the job near its start.
 	AllowStale    bool `protobuf:"varint,4,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2522,7 +2523,7 @@ type ReadDeadLettersRequest struct {
 	// When a reader resumes: the version of the letters that it has. FAILED_PRECONDITION: letters
 	// were retried or dropped since.
 	Version *uint64 `protobuf:"fixed64,2,opt,name=version,proto3,oneof" json:"version,omitempty"`
-	// See GetJobRequest.allow_stale.
+	// See GetJobRequest.allow_stale. Such a read is for display, so the job's secrets are masked.
 	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2910,7 +2911,7 @@ type ReadLogsRequest struct {
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Keep streaming until the job ends.
 	Follow bool `protobuf:"varint,2,opt,name=follow,proto3" json:"follow,omitempty"`
-	// See GetJobRequest.allow_stale.
+	// See GetJobRequest.allow_stale. Such a read is for display, so the job's secrets are masked.
 	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

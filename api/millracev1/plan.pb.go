@@ -1244,7 +1244,8 @@ func (x *Upload) GetTableName() string {
 // StagePlan is one stage of the plan. It may fuse several stages of the job.
 type StagePlan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the last job stage that this stage includes.
+	// The name of the last job stage that this stage includes. A query that joins a named stage leaves
+	// that name in place.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The steps. They run in one lease, and each reads the previous step's output.
 	Steps []*Step `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`

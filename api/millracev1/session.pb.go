@@ -1350,8 +1350,8 @@ func (x *StreamPartition) GetIdle() bool {
 // ClosedWindow is one close of windows.
 type ClosedWindow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The event time before which windows were closed.
-	Until *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=until,proto3" json:"until,omitempty"`
+	// The start of the latest of these windows, in event time.
+	Start *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	// The time of the close.
 	Closed *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=closed,proto3" json:"closed,omitempty"`
 	// The rows that were written.
@@ -1390,9 +1390,9 @@ func (*ClosedWindow) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
 }
 
-func (x *ClosedWindow) GetUntil() *timestamppb.Timestamp {
+func (x *ClosedWindow) GetStart() *timestamppb.Timestamp {
 	if x != nil {
-		return x.Until
+		return x.Start
 	}
 	return nil
 }
@@ -3569,7 +3569,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"event_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\teventTime\x12\x12\n" +
 	"\x04idle\x18\x04 \x01(\bR\x04idle\"\x88\x01\n" +
 	"\fClosedWindow\x120\n" +
-	"\x05until\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\x122\n" +
+	"\x05start\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05start\x122\n" +
 	"\x06closed\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06closed\x12\x12\n" +
 	"\x04rows\x18\x03 \x01(\x03R\x04rows\"\xfc\x06\n" +
 	"\aOutcome\x12(\n" +
@@ -3879,7 +3879,7 @@ var file_millrace_v1_session_proto_depIdxs = []int32{
 	13, // 23: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
 	14, // 24: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
 	36, // 25: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
-	36, // 26: millrace.v1.ClosedWindow.until:type_name -> google.protobuf.Timestamp
+	36, // 26: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
 	36, // 27: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
 	6,  // 28: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
 	1,  // 29: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind

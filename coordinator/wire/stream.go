@@ -35,7 +35,7 @@ func clipStream(s *pb.StreamStatus) *pb.StreamStatus {
 		})
 	}
 	for _, w := range s.Windows[:min(len(s.Windows), maxStreamWindows)] {
-		clipped.Windows = append(clipped.Windows, &pb.ClosedWindow{Until: validTime(w.Until), Closed: validTime(w.Closed), Rows: max(w.Rows, 0)})
+		clipped.Windows = append(clipped.Windows, &pb.ClosedWindow{Start: validTime(w.Start), Closed: validTime(w.Closed), Rows: max(w.Rows, 0)})
 	}
 	return clipped
 }

@@ -17,7 +17,7 @@ func TestAStreamsReportIsBounded(t *testing.T) {
 	beat := &pb.Heartbeat{Progress: []*pb.Progress{{ShareDone: float32(math.NaN()), Stream: &pb.StreamStatus{
 		HeldBackBy: long, Watermark: far,
 		Partitions: slices.Repeat([]*pb.StreamPartition{{Name: long, EventTime: far}}, 1000),
-		Windows:    slices.Repeat([]*pb.ClosedWindow{{Until: far, Rows: 1}}, 10_000),
+		Windows:    slices.Repeat([]*pb.ClosedWindow{{Start: far, Rows: 1}}, 10_000),
 	}}}}
 	Events("w", 1, &pb.SessionRequest{Heartbeat: beat})
 	if text, err := protojson.Marshal(beat); err != nil || len(text) > 12_000 || beat.Progress[0].ShareDone != 0 {

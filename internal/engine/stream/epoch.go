@@ -452,7 +452,7 @@ func (l *lease) endBefore(start int64, idle bool) error {
 			return err
 		}
 	}
-	l.recent.addClose(l.Ended, l.results.Count()-before)
+	l.recent.addClose(clock.Micros(last), l.results.Count()-before)
 	return l.kept.drop(l.ctx, start)
 }
 

@@ -43,8 +43,8 @@ func (r *recent) addEpoch(records int64, began, done time.Time, age time.Duratio
 	r.lastStart = began
 }
 
-func (r *recent) addClose(until clock.Micros, rows int64) {
-	r.windows = append(r.windows, &pb.ClosedWindow{Until: timestampOf(until), Closed: timestamppb.Now(), Rows: rows})
+func (r *recent) addClose(start clock.Micros, rows int64) {
+	r.windows = append(r.windows, &pb.ClosedWindow{Start: timestampOf(start), Closed: timestamppb.Now(), Rows: rows})
 	r.windows = r.windows[max(len(r.windows)-reportedWindows, 0):]
 }
 

@@ -215,7 +215,7 @@ func TestReportNamesWhatHoldsTheWatermark(t *testing.T) {
 		if p := last.GetPartitions(); len(p) != 2 || p[0].GetName() != "b" || p[1].GetEventTime().GetSeconds() != 500 {
 			t.Errorf("the partitions are %v", p)
 		}
-		if w := last.GetWindows(); len(w) != 1 || w[0].GetUntil().GetSeconds() != 60 || w[0].GetRows() != 1 {
+		if w := last.GetWindows(); len(w) != 1 || w[0].GetStart() == nil || w[0].GetStart().GetSeconds() != 0 || w[0].GetRows() != 1 {
 			t.Errorf("the windows are %v", w)
 		}
 	})

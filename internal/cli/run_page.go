@@ -35,7 +35,8 @@ func (a *app) runWithPage(ctx context.Context, r *reporter, job *newJob, o *runO
 		err = cmp.Or(writeReport(context.WithoutCancel(ctx), r.pageFile, r.page, id), err)
 	}
 	if o.web && ctx.Err() == nil {
-		a.stdout.Close()                     // the next program in a pipeline waits for the end of the result
+		// The next program in a pipeline waits for the end of the result.
+		a.stdout.Close()
 		if errors.Unwrap(err) != nil { // such as a full disk, which the page doesn't show
 			fmt.Fprintln(a.stderr, "millrace:", view.PlainLines(err.Error()))
 		}

@@ -151,7 +151,7 @@ func (in *inspection) row(j *pb.Job, ref specRef) *pb.Job {
 	return j
 }
 
-// workerList returns a page of the workers that match, those that are not ready first.
+// workerList returns a page of the workers that match. Ready workers come last.
 func workerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	var ready, others []*pb.Worker
 	for _, w := range wire.MatchingWorkers(all, filter) {

@@ -25,7 +25,7 @@ const (
 type placement struct {
 	l        *Ledger
 	attached map[*workers.Worker]*bin
-	open     map[*group][]*bin // the ready members, without those that are known to be full
+	open     map[*group][]*bin // the ready workers of each group that may still have room
 	growths  []growth          // in the order in which pools are asked
 	slots    map[*user]int     // placed so far
 	refusals int

@@ -92,7 +92,7 @@ func (a *app) up(ctx context.Context, o *upOptions, open openLauncher) error {
 type upCluster struct {
 	conn     *connection
 	user     string       // the name in the certificate of conn
-	owner    string       // the user who has started it with `up`; empty for any other cluster
+	owner    string       // the user who started the cluster with `up`; empty for any other cluster
 	renew    func() error // renews the certificate of conn if that is due
 	greeting string       // printed when the pool starts
 }

@@ -57,7 +57,7 @@ func (a *app) serveRun(r *reporter) (stop func(), err error) {
 	}
 	server, link := a.webServer(r.page, at)
 	start := sync.OnceFunc(func() {
-		go server.Serve(at) //nolint:errcheck // the job goes on without its page
+		go server.Serve(at) //nolint:errcheck // a failure of the page must not stop the job
 		// The link holds a key, so it stays out of the --events file.
 		fmt.Fprintf(r.bar, "millrace: watch the job at %s\n", link)
 	})

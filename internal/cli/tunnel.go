@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// workerTunnel is what a supervisor needs of the tunnel of a worker that `run --ssh` or `up ssh` has started.
+// workerTunnel is the supervisor's side of a worker's tunnel, with `run --ssh` or `up ssh`.
 type workerTunnel struct {
 	files []*os.File    // for the child
 	kill  chan struct{} // closed when the child has had its time to stop

@@ -63,7 +63,7 @@ type Server struct {
 	hosts []*host
 }
 
-// host is what the origin knows about a host.
+// host is the origin's state for one ssh host.
 type host struct {
 	ssh.Host
 	worker string // its worker's name

@@ -46,7 +46,7 @@ func New(j *state.Job, columns int) *Chronicle {
 	return c
 }
 
-// Restart forgets the stages and errors of a job that starts again. The timeline goes on.
+// Restart forgets the stages and errors of a job that starts again. It keeps the timeline.
 func (c *Chronicle) Restart() { c.stages, c.errors = nil, nil }
 
 // Begin notes that a lease has got its slots.

@@ -48,7 +48,7 @@ func (s *stage) addSteps(p *pb.StagePlan, o *pb.Outcome) {
 	}
 }
 
-// shownStages returns the indexes of the current stage and of those that took the longest, ascending.
+// shownStages returns the indexes of the current stage and the slowest stages, in ascending order.
 func (c *Chronicle) shownStages() []int {
 	var first, others []int
 	current, _ := c.job.Current()

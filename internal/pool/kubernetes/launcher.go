@@ -105,7 +105,7 @@ func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 }
 
 // List returns the pool's Jobs. It cancels pending Jobs from an older template, which might otherwise wait
-// for ever for an image or a node that the user has corrected since. It deletes those that outlive their worker.
+// forever for a wrong image or node. It also deletes Jobs whose worker has ended.
 func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	workers := "?labelSelector=" + url.QueryEscape("app.kubernetes.io/component=worker,app.kubernetes.io/instance="+l.name)
 	jobs, err := list[job](ctx, l.api, "jobs"+workers)

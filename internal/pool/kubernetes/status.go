@@ -81,7 +81,7 @@ func (c condition) endsJob() bool {
 	return c.Status == "True" && slices.Contains([]string{"Complete", "Failed"}, c.Type)
 }
 
-// isOverdue reports whether a deleted pod is past its grace period. On a dead node, it stays Running for ever.
+// isOverdue reports whether a deleted pod is past its grace period. On a dead node, the pod stays Running forever.
 func (p *pod) isOverdue() bool {
 	end := p.Metadata.DeletionTimestamp
 	return !end.IsZero() && time.Now().After(end)
@@ -101,7 +101,7 @@ func (p *pod) containers() []container {
 func (p *pod) whyPending() string {
 	for _, c := range p.Status.Conditions {
 		if c.Type == "PodScheduled" && c.Status == "False" {
-			first, _, _ := strings.Cut(c.text(), ". ") // the scheduler goes on with the remedies that it has tried
+			first, _, _ := strings.Cut(c.text(), ". ") // later sentences list the remedies that the scheduler has tried
 			return first
 		}
 	}

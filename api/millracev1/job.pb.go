@@ -1018,7 +1018,9 @@ type Kafka struct {
 	// PLAIN (the default), SCRAM-SHA-256 or SCRAM-SHA-512.
 	Mechanism string `protobuf:"bytes,6,opt,name=mechanism,proto3" json:"mechanism,omitempty"`
 	// In a sink, the column that becomes the message key.
-	Key           string `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
+	Key string `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
+	// In a source, read only these partitions of each topic. Default: all.
+	Partitions    []uint32 `protobuf:"varint,8,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1100,6 +1102,13 @@ func (x *Kafka) GetKey() string {
 		return x.Key
 	}
 	return ""
+}
+
+func (x *Kafka) GetPartitions() []uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
 }
 
 // A half-open range of integers.
@@ -2516,7 +2525,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x11_max_record_bytesB\x14\n" +
 	"\x12_hive_partitioning\"#\n" +
 	"\tValueList\x12\x16\n" +
-	"\x06values\x18\x01 \x03(\tR\x06values\"\xa5\x01\n" +
+	"\x06values\x18\x01 \x03(\tR\x06values\"\xc5\x01\n" +
 	"\x05Kafka\x12\x18\n" +
 	"\abrokers\x18\x01 \x03(\tR\abrokers\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x14\n" +
@@ -2524,7 +2533,10 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03tls\x18\x04 \x01(\bR\x03tls\x12\x12\n" +
 	"\x04user\x18\x05 \x01(\tR\x04user\x12\x1c\n" +
 	"\tmechanism\x18\x06 \x01(\tR\tmechanism\x12\x10\n" +
-	"\x03key\x18\a \x01(\tR\x03key\"2\n" +
+	"\x03key\x18\a \x01(\tR\x03key\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\b \x03(\rR\n" +
+	"partitions\"2\n" +
 	"\fIntegerRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\"\xc8\x05\n" +

@@ -2341,7 +2341,9 @@ type StreamStep struct {
 	// If set, skip windows before this time, in microseconds since 1970.
 	Since *int64 `protobuf:"varint,10,opt,name=since,proto3,oneof" json:"since,omitempty"`
 	// The steps of `rows` run once for each file, over all of its new bytes.
-	WholeFiles    bool `protobuf:"varint,11,opt,name=whole_files,json=wholeFiles,proto3" json:"whole_files,omitempty"`
+	WholeFiles bool `protobuf:"varint,11,opt,name=whole_files,json=wholeFiles,proto3" json:"whole_files,omitempty"`
+	// If set, the keeper drops repeated rows.
+	Distinct      *Distinct `protobuf:"bytes,12,opt,name=distinct,proto3" json:"distinct,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2453,6 +2455,60 @@ func (x *StreamStep) GetWholeFiles() bool {
 	return false
 }
 
+func (x *StreamStep) GetDistinct() *Distinct {
+	if x != nil {
+		return x.Distinct
+	}
+	return nil
+}
+
+// Distinct passes only the first row of each key. The last two columns of `StreamStep.rows` are then
+// the key, as bytes, and the start of the key's window, which may be NULL.
+type Distinct struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The steps over the rows that pass. Their output takes the place of that of `StreamStep.rows`.
+	Rows          []*Step `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Distinct) Reset() {
+	*x = Distinct{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Distinct) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Distinct) ProtoMessage() {}
+
+func (x *Distinct) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
+func (*Distinct) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *Distinct) GetRows() []*Step {
+	if x != nil {
+		return x.Rows
+	}
+	return nil
+}
+
 // Window is a group key that increases with event time. Times are in microseconds since 1970.
 type Window struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2468,7 +2524,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2480,7 +2536,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2493,7 +2549,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Window) GetStart() string {
@@ -2529,7 +2585,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2541,7 +2597,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2554,7 +2610,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -2582,7 +2638,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2594,7 +2650,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2607,7 +2663,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -2651,7 +2707,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2663,7 +2719,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2676,7 +2732,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -2728,7 +2784,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2740,7 +2796,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2753,7 +2809,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -2855,7 +2911,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2867,7 +2923,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2880,7 +2936,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Selection) GetTable() string {
@@ -2923,7 +2979,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2935,7 +2991,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2948,7 +3004,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Condition) GetOperator() string {
@@ -3000,7 +3056,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3012,7 +3068,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3025,7 +3081,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Table) GetName() string {
@@ -3087,7 +3143,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3099,7 +3155,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3112,7 +3168,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -3156,7 +3212,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3168,7 +3224,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3181,7 +3237,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -3216,7 +3272,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3228,7 +3284,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3241,7 +3297,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -3281,7 +3337,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3293,7 +3349,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3306,7 +3362,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
@@ -3325,7 +3381,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3337,7 +3393,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3350,7 +3406,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -3386,7 +3442,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3398,7 +3454,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3411,7 +3467,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -3438,7 +3494,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3450,7 +3506,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3463,7 +3519,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -3668,7 +3724,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x05round\x18\x05 \x01(\rR\x05round\x12\x1d\n" +
 	"\n" +
 	"max_rounds\x18\x06 \x01(\rR\tmaxRounds\x12\x14\n" +
-	"\x05until\x18\a \x01(\bR\x05until\"\xf4\x03\n" +
+	"\x05until\x18\a \x01(\bR\x05until\"\xa7\x04\n" +
 	"\n" +
 	"StreamStep\x12%\n" +
 	"\x04rows\x18\x01 \x03(\v2\x11.millrace.v1.StepR\x04rows\x12+\n" +
@@ -3683,12 +3739,15 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x05since\x18\n" +
 	" \x01(\x03H\x00R\x05since\x88\x01\x01\x12\x1f\n" +
 	"\vwhole_files\x18\v \x01(\bR\n" +
-	"wholeFiles\x1a8\n" +
+	"wholeFiles\x121\n" +
+	"\bdistinct\x18\f \x01(\v2\x15.millrace.v1.DistinctR\bdistinct\x1a8\n" +
 	"\n" +
 	"StartEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01B\b\n" +
-	"\x06_since\"V\n" +
+	"\x06_since\"1\n" +
+	"\bDistinct\x12%\n" +
+	"\x04rows\x18\x01 \x03(\v2\x11.millrace.v1.StepR\x04rows\"V\n" +
 	"\x06Window\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\tR\x05start\x12\x0e\n" +
 	"\x02of\x18\x02 \x01(\tR\x02of\x12&\n" +
@@ -3823,7 +3882,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
 	(ReadMode)(0),          // 1: millrace.v1.ReadMode
@@ -3848,106 +3907,109 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(*ReplanStep)(nil),     // 20: millrace.v1.ReplanStep
 	(*RepeatStep)(nil),     // 21: millrace.v1.RepeatStep
 	(*StreamStep)(nil),     // 22: millrace.v1.StreamStep
-	(*Window)(nil),         // 23: millrace.v1.Window
-	(*CommitStep)(nil),     // 24: millrace.v1.CommitStep
-	(*OutputFile)(nil),     // 25: millrace.v1.OutputFile
-	(*CommitList)(nil),     // 26: millrace.v1.CommitList
-	(*SqlStep)(nil),        // 27: millrace.v1.SqlStep
-	(*Selection)(nil),      // 28: millrace.v1.Selection
-	(*Condition)(nil),      // 29: millrace.v1.Condition
-	(*Table)(nil),          // 30: millrace.v1.Table
-	(*CommandStep)(nil),    // 31: millrace.v1.CommandStep
-	(*FunctionStep)(nil),   // 32: millrace.v1.FunctionStep
-	(*PythonStep)(nil),     // 33: millrace.v1.PythonStep
-	(*UniteStep)(nil),      // 34: millrace.v1.UniteStep
-	(*ReadStep)(nil),       // 35: millrace.v1.ReadStep
-	(*PairStep)(nil),       // 36: millrace.v1.PairStep
-	(*EncodeStep)(nil),     // 37: millrace.v1.EncodeStep
-	nil,                    // 38: millrace.v1.Needs.LabelsEntry
-	nil,                    // 39: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 40: millrace.v1.Format
-	(*Csv)(nil),            // 41: millrace.v1.Csv
-	(Compression)(0),       // 42: millrace.v1.Compression
-	(*Source)(nil),         // 43: millrace.v1.Source
-	(*CommandOptions)(nil), // 44: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 45: millrace.v1.PythonOptions
-	(*ParquetOptions)(nil), // 46: millrace.v1.ParquetOptions
+	(*Distinct)(nil),       // 23: millrace.v1.Distinct
+	(*Window)(nil),         // 24: millrace.v1.Window
+	(*CommitStep)(nil),     // 25: millrace.v1.CommitStep
+	(*OutputFile)(nil),     // 26: millrace.v1.OutputFile
+	(*CommitList)(nil),     // 27: millrace.v1.CommitList
+	(*SqlStep)(nil),        // 28: millrace.v1.SqlStep
+	(*Selection)(nil),      // 29: millrace.v1.Selection
+	(*Condition)(nil),      // 30: millrace.v1.Condition
+	(*Table)(nil),          // 31: millrace.v1.Table
+	(*CommandStep)(nil),    // 32: millrace.v1.CommandStep
+	(*FunctionStep)(nil),   // 33: millrace.v1.FunctionStep
+	(*PythonStep)(nil),     // 34: millrace.v1.PythonStep
+	(*UniteStep)(nil),      // 35: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 36: millrace.v1.ReadStep
+	(*PairStep)(nil),       // 37: millrace.v1.PairStep
+	(*EncodeStep)(nil),     // 38: millrace.v1.EncodeStep
+	nil,                    // 39: millrace.v1.Needs.LabelsEntry
+	nil,                    // 40: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 41: millrace.v1.Format
+	(*Csv)(nil),            // 42: millrace.v1.Csv
+	(Compression)(0),       // 43: millrace.v1.Compression
+	(*Source)(nil),         // 44: millrace.v1.Source
+	(*CommandOptions)(nil), // 45: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 46: millrace.v1.PythonOptions
+	(*ParquetOptions)(nil), // 47: millrace.v1.ParquetOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
 	13, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	40, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	41, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	41, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	42, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
 	10, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
 	10, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	40, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	41, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
 	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
 	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
-	30, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
+	31, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
 	15, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
 	13, // 11: millrace.v1.Plan.original:type_name -> millrace.v1.StagePlan
 	9,  // 12: millrace.v1.Plan.assumed_header:type_name -> millrace.v1.Header
 	0,  // 13: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
 	0,  // 14: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	42, // 15: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	43, // 15: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	18, // 16: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
 	2,  // 17: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
 	17, // 18: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
 	18, // 19: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
 	3,  // 20: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	40, // 21: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	41, // 21: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	16, // 22: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
 	15, // 23: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
 	14, // 24: millrace.v1.StagePlan.calls:type_name -> millrace.v1.Calls
-	30, // 25: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	31, // 25: millrace.v1.Scan.table:type_name -> millrace.v1.Table
 	1,  // 26: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
 	4,  // 27: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	27, // 28: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	31, // 29: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	32, // 30: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	37, // 31: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	33, // 32: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	24, // 33: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	28, // 28: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	32, // 29: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	33, // 30: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	38, // 31: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	34, // 32: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	25, // 33: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
 	22, // 34: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	34, // 35: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	35, // 36: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	36, // 37: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	35, // 35: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	36, // 36: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	37, // 37: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
 	20, // 38: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
 	21, // 39: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
-	30, // 40: millrace.v1.Step.tables:type_name -> millrace.v1.Table
+	31, // 40: millrace.v1.Step.tables:type_name -> millrace.v1.Table
 	19, // 41: millrace.v1.Step.needs:type_name -> millrace.v1.Needs
-	38, // 42: millrace.v1.Needs.labels:type_name -> millrace.v1.Needs.LabelsEntry
+	39, // 42: millrace.v1.Needs.labels:type_name -> millrace.v1.Needs.LabelsEntry
 	18, // 43: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
 	18, // 44: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
 	18, // 45: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
 	18, // 46: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
 	10, // 47: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	23, // 48: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	39, // 49: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 50: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	25, // 51: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 52: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 53: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	30, // 54: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	28, // 55: millrace.v1.SqlStep.selections:type_name -> millrace.v1.Selection
-	29, // 56: millrace.v1.Selection.rows:type_name -> millrace.v1.Condition
-	29, // 57: millrace.v1.Condition.operands:type_name -> millrace.v1.Condition
-	10, // 58: millrace.v1.Condition.column:type_name -> millrace.v1.Column
-	43, // 59: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	7,  // 60: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	10, // 61: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	44, // 62: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 63: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	45, // 64: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 65: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 66: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	40, // 67: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	46, // 68: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	69, // [69:69] is the sub-list for method output_type
-	69, // [69:69] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	24, // 48: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	40, // 49: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	23, // 50: millrace.v1.StreamStep.distinct:type_name -> millrace.v1.Distinct
+	18, // 51: millrace.v1.Distinct.rows:type_name -> millrace.v1.Step
+	5,  // 52: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	26, // 53: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 54: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 55: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	31, // 56: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	29, // 57: millrace.v1.SqlStep.selections:type_name -> millrace.v1.Selection
+	30, // 58: millrace.v1.Selection.rows:type_name -> millrace.v1.Condition
+	30, // 59: millrace.v1.Condition.operands:type_name -> millrace.v1.Condition
+	10, // 60: millrace.v1.Condition.column:type_name -> millrace.v1.Column
+	44, // 61: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	7,  // 62: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	10, // 63: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	45, // 64: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 65: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	46, // 66: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 67: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 68: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	41, // 69: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	47, // 70: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	71, // [71:71] is the sub-list for method output_type
+	71, // [71:71] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -3979,7 +4041,7 @@ func file_millrace_v1_plan_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -25,6 +25,67 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// StreamLimit is the part that limits a stream's speed.
+type StreamLimit int32
+
+const (
+	// Unknown.
+	StreamLimit_STREAM_LIMIT_UNSPECIFIED StreamLimit = 0
+	// The stream processes records as fast as the source gives them.
+	StreamLimit_STREAM_LIMIT_SOURCE StreamLimit = 1
+	// The programs and functions.
+	StreamLimit_STREAM_LIMIT_STEPS StreamLimit = 2
+	// The keeper's own work: plain SQL and state.
+	StreamLimit_STREAM_LIMIT_KEEPER StreamLimit = 3
+	// The commits to the sink.
+	StreamLimit_STREAM_LIMIT_SINK StreamLimit = 4
+)
+
+// Enum value maps for StreamLimit.
+var (
+	StreamLimit_name = map[int32]string{
+		0: "STREAM_LIMIT_UNSPECIFIED",
+		1: "STREAM_LIMIT_SOURCE",
+		2: "STREAM_LIMIT_STEPS",
+		3: "STREAM_LIMIT_KEEPER",
+		4: "STREAM_LIMIT_SINK",
+	}
+	StreamLimit_value = map[string]int32{
+		"STREAM_LIMIT_UNSPECIFIED": 0,
+		"STREAM_LIMIT_SOURCE":      1,
+		"STREAM_LIMIT_STEPS":       2,
+		"STREAM_LIMIT_KEEPER":      3,
+		"STREAM_LIMIT_SINK":        4,
+	}
+)
+
+func (x StreamLimit) Enum() *StreamLimit {
+	p := new(StreamLimit)
+	*p = x
+	return p
+}
+
+func (x StreamLimit) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StreamLimit) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_session_proto_enumTypes[0].Descriptor()
+}
+
+func (StreamLimit) Type() protoreflect.EnumType {
+	return &file_millrace_v1_session_proto_enumTypes[0]
+}
+
+func (x StreamLimit) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StreamLimit.Descriptor instead.
+func (StreamLimit) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{0}
+}
+
 // OutcomeClass is how an attempt ended. It decides whether and where the batch is retried.
 type OutcomeClass int32
 
@@ -123,11 +184,11 @@ func (x OutcomeClass) String() string {
 }
 
 func (OutcomeClass) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_session_proto_enumTypes[0].Descriptor()
+	return file_millrace_v1_session_proto_enumTypes[1].Descriptor()
 }
 
 func (OutcomeClass) Type() protoreflect.EnumType {
-	return &file_millrace_v1_session_proto_enumTypes[0]
+	return &file_millrace_v1_session_proto_enumTypes[1]
 }
 
 func (x OutcomeClass) Number() protoreflect.EnumNumber {
@@ -136,7 +197,7 @@ func (x OutcomeClass) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OutcomeClass.Descriptor instead.
 func (OutcomeClass) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{0}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{1}
 }
 
 // LeaseKind is the kind of work in a lease.
@@ -156,6 +217,8 @@ const (
 	LeaseKind_LEASE_KIND_HALVE LeaseKind = 4
 	// Write the batch's records as dead letters, without running any step.
 	LeaseKind_LEASE_KIND_SET_ASIDE LeaseKind = 5
+	// Run a stream's stateless steps over the slices that its keeper sends. The lease has no output.
+	LeaseKind_LEASE_KIND_EXECUTE LeaseKind = 6
 )
 
 // Enum value maps for LeaseKind.
@@ -167,6 +230,7 @@ var (
 		3: "LEASE_KIND_MERGE",
 		4: "LEASE_KIND_HALVE",
 		5: "LEASE_KIND_SET_ASIDE",
+		6: "LEASE_KIND_EXECUTE",
 	}
 	LeaseKind_value = map[string]int32{
 		"LEASE_KIND_UNSPECIFIED": 0,
@@ -175,6 +239,7 @@ var (
 		"LEASE_KIND_MERGE":       3,
 		"LEASE_KIND_HALVE":       4,
 		"LEASE_KIND_SET_ASIDE":   5,
+		"LEASE_KIND_EXECUTE":     6,
 	}
 )
 
@@ -189,11 +254,11 @@ func (x LeaseKind) String() string {
 }
 
 func (LeaseKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_session_proto_enumTypes[1].Descriptor()
+	return file_millrace_v1_session_proto_enumTypes[2].Descriptor()
 }
 
 func (LeaseKind) Type() protoreflect.EnumType {
-	return &file_millrace_v1_session_proto_enumTypes[1]
+	return &file_millrace_v1_session_proto_enumTypes[2]
 }
 
 func (x LeaseKind) Number() protoreflect.EnumNumber {
@@ -202,7 +267,7 @@ func (x LeaseKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LeaseKind.Descriptor instead.
 func (LeaseKind) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{1}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{2}
 }
 
 // SessionRequest is a message from the worker. Its fields are independent, so one message can carry
@@ -1162,7 +1227,13 @@ type StreamStatus struct {
 	// The files or partitions that are furthest behind, at most 20.
 	Partitions []*StreamPartition `protobuf:"bytes,10,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// The latest closes of windows, at most 10.
-	Windows       []*ClosedWindow `protobuf:"bytes,11,rep,name=windows,proto3" json:"windows,omitempty"`
+	Windows []*ClosedWindow `protobuf:"bytes,11,rep,name=windows,proto3" json:"windows,omitempty"`
+	// The slots that the stream wants, with the keeper's.
+	WantedSlots uint32 `protobuf:"varint,12,opt,name=wanted_slots,json=wantedSlots,proto3" json:"wanted_slots,omitempty"`
+	// The slots that run its steps now, with the keeper's.
+	Executors uint32 `protobuf:"varint,13,opt,name=executors,proto3" json:"executors,omitempty"`
+	// The part that limits the stream's speed.
+	Limit         StreamLimit `protobuf:"varint,14,opt,name=limit,proto3,enum=millrace.v1.StreamLimit" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1272,6 +1343,27 @@ func (x *StreamStatus) GetWindows() []*ClosedWindow {
 		return x.Windows
 	}
 	return nil
+}
+
+func (x *StreamStatus) GetWantedSlots() uint32 {
+	if x != nil {
+		return x.WantedSlots
+	}
+	return 0
+}
+
+func (x *StreamStatus) GetExecutors() uint32 {
+	if x != nil {
+		return x.Executors
+	}
+	return 0
+}
+
+func (x *StreamStatus) GetLimit() StreamLimit {
+	if x != nil {
+		return x.Limit
+	}
+	return StreamLimit_STREAM_LIMIT_UNSPECIFIED
 }
 
 // StreamPartition is the progress in one followed file or Kafka partition.
@@ -3541,7 +3633,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"slowRecord\x12\x1d\n" +
 	"\n" +
 	"share_done\x18\x06 \x01(\x02R\tshareDone\x121\n" +
-	"\x06stream\x18\a \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\"\xb7\x04\n" +
+	"\x06stream\x18\a \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\"\xa8\x05\n" +
 	"\fStreamStatus\x12+\n" +
 	"\x03lag\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x121\n" +
 	"\x06target\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06target\x128\n" +
@@ -3561,7 +3653,10 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"partitions\x18\n" +
 	" \x03(\v2\x1c.millrace.v1.StreamPartitionR\n" +
 	"partitions\x123\n" +
-	"\awindows\x18\v \x03(\v2\x19.millrace.v1.ClosedWindowR\awindows\"\x8e\x01\n" +
+	"\awindows\x18\v \x03(\v2\x19.millrace.v1.ClosedWindowR\awindows\x12!\n" +
+	"\fwanted_slots\x18\f \x01(\rR\vwantedSlots\x12\x1c\n" +
+	"\texecutors\x18\r \x01(\rR\texecutors\x12.\n" +
+	"\x05limit\x18\x0e \x01(\x0e2\x18.millrace.v1.StreamLimitR\x05limit\"\x8e\x01\n" +
 	"\x0fStreamPartition\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\abacklog\x18\x02 \x01(\x03R\abacklog\x129\n" +
@@ -3762,7 +3857,13 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12\x1d\n" +
 	"\n" +
 	"if_waiting\x18\x02 \x01(\bR\tifWaiting\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason*\xfc\x03\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason*\x8c\x01\n" +
+	"\vStreamLimit\x12\x1c\n" +
+	"\x18STREAM_LIMIT_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13STREAM_LIMIT_SOURCE\x10\x01\x12\x16\n" +
+	"\x12STREAM_LIMIT_STEPS\x10\x02\x12\x17\n" +
+	"\x13STREAM_LIMIT_KEEPER\x10\x03\x12\x15\n" +
+	"\x11STREAM_LIMIT_SINK\x10\x04*\xfc\x03\n" +
 	"\fOutcomeClass\x12\x1d\n" +
 	"\x19OUTCOME_CLASS_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OUTCOME_CLASS_DONE\x10\x01\x12!\n" +
@@ -3781,14 +3882,15 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x16OUTCOME_CLASS_BAD_DATA\x10\r\x12\x19\n" +
 	"\x15OUTCOME_CLASS_EXPIRED\x10\x0e\x12\x19\n" +
 	"\x15OUTCOME_CLASS_CRASHED\x10\x0f\x12\x1d\n" +
-	"\x19OUTCOME_CLASS_UNAVAILABLE\x10\x10*\x9a\x01\n" +
+	"\x19OUTCOME_CLASS_UNAVAILABLE\x10\x10*\xb2\x01\n" +
 	"\tLeaseKind\x12\x1a\n" +
 	"\x16LEASE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEASE_KIND_PLAN\x10\x01\x12\x16\n" +
 	"\x12LEASE_KIND_PROCESS\x10\x02\x12\x14\n" +
 	"\x10LEASE_KIND_MERGE\x10\x03\x12\x14\n" +
 	"\x10LEASE_KIND_HALVE\x10\x04\x12\x18\n" +
-	"\x14LEASE_KIND_SET_ASIDE\x10\x052Y\n" +
+	"\x14LEASE_KIND_SET_ASIDE\x10\x05\x12\x16\n" +
+	"\x12LEASE_KIND_EXECUTE\x10\x062Y\n" +
 	"\rWorkerService\x12H\n" +
 	"\aSession\x12\x1b.millrace.v1.SessionRequest\x1a\x1c.millrace.v1.SessionResponse(\x010\x01B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
@@ -3804,147 +3906,149 @@ func file_millrace_v1_session_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_session_proto_rawDescData
 }
 
-var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_millrace_v1_session_proto_goTypes = []any{
-	(OutcomeClass)(0),             // 0: millrace.v1.OutcomeClass
-	(LeaseKind)(0),                // 1: millrace.v1.LeaseKind
-	(*SessionRequest)(nil),        // 2: millrace.v1.SessionRequest
-	(*Permits)(nil),               // 3: millrace.v1.Permits
-	(*Attach)(nil),                // 4: millrace.v1.Attach
-	(*Crash)(nil),                 // 5: millrace.v1.Crash
-	(*Fence)(nil),                 // 6: millrace.v1.Fence
-	(*Range)(nil),                 // 7: millrace.v1.Range
-	(*HeldLease)(nil),             // 8: millrace.v1.HeldLease
-	(*Credit)(nil),                // 9: millrace.v1.Credit
-	(*Heartbeat)(nil),             // 10: millrace.v1.Heartbeat
-	(*Progress)(nil),              // 11: millrace.v1.Progress
-	(*StreamStatus)(nil),          // 12: millrace.v1.StreamStatus
-	(*StreamPartition)(nil),       // 13: millrace.v1.StreamPartition
-	(*ClosedWindow)(nil),          // 14: millrace.v1.ClosedWindow
-	(*Outcome)(nil),               // 15: millrace.v1.Outcome
-	(*Stop)(nil),                  // 16: millrace.v1.Stop
-	(*Failure)(nil),               // 17: millrace.v1.Failure
-	(*PythonCall)(nil),            // 18: millrace.v1.PythonCall
-	(*Widening)(nil),              // 19: millrace.v1.Widening
-	(*BadRecord)(nil),             // 20: millrace.v1.BadRecord
-	(*DeadLetter)(nil),            // 21: millrace.v1.DeadLetter
-	(*Counters)(nil),              // 22: millrace.v1.Counters
-	(*Output)(nil),                // 23: millrace.v1.Output
-	(*SessionResponse)(nil),       // 24: millrace.v1.SessionResponse
-	(*Attached)(nil),              // 25: millrace.v1.Attached
-	(*JobContext)(nil),            // 26: millrace.v1.JobContext
-	(*Overflow)(nil),              // 27: millrace.v1.Overflow
-	(*Lease)(nil),                 // 28: millrace.v1.Lease
-	(*Outputs)(nil),               // 29: millrace.v1.Outputs
-	(*Split)(nil),                 // 30: millrace.v1.Split
-	(*OutcomeAck)(nil),            // 31: millrace.v1.OutcomeAck
-	(*Revoke)(nil),                // 32: millrace.v1.Revoke
-	nil,                           // 33: millrace.v1.Attach.LabelsEntry
-	nil,                           // 34: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil),   // 35: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 36: google.protobuf.Timestamp
-	(*Plan)(nil),                  // 37: millrace.v1.Plan
-	(OutputKind)(0),               // 38: millrace.v1.OutputKind
-	(*JobSpec)(nil),               // 39: millrace.v1.JobSpec
-	(*StagePlan)(nil),             // 40: millrace.v1.StagePlan
-	(*Upload)(nil),                // 41: millrace.v1.Upload
-	(*FileList)(nil),              // 42: millrace.v1.FileList
-	(*Fragment)(nil),              // 43: millrace.v1.Fragment
+	(StreamLimit)(0),              // 0: millrace.v1.StreamLimit
+	(OutcomeClass)(0),             // 1: millrace.v1.OutcomeClass
+	(LeaseKind)(0),                // 2: millrace.v1.LeaseKind
+	(*SessionRequest)(nil),        // 3: millrace.v1.SessionRequest
+	(*Permits)(nil),               // 4: millrace.v1.Permits
+	(*Attach)(nil),                // 5: millrace.v1.Attach
+	(*Crash)(nil),                 // 6: millrace.v1.Crash
+	(*Fence)(nil),                 // 7: millrace.v1.Fence
+	(*Range)(nil),                 // 8: millrace.v1.Range
+	(*HeldLease)(nil),             // 9: millrace.v1.HeldLease
+	(*Credit)(nil),                // 10: millrace.v1.Credit
+	(*Heartbeat)(nil),             // 11: millrace.v1.Heartbeat
+	(*Progress)(nil),              // 12: millrace.v1.Progress
+	(*StreamStatus)(nil),          // 13: millrace.v1.StreamStatus
+	(*StreamPartition)(nil),       // 14: millrace.v1.StreamPartition
+	(*ClosedWindow)(nil),          // 15: millrace.v1.ClosedWindow
+	(*Outcome)(nil),               // 16: millrace.v1.Outcome
+	(*Stop)(nil),                  // 17: millrace.v1.Stop
+	(*Failure)(nil),               // 18: millrace.v1.Failure
+	(*PythonCall)(nil),            // 19: millrace.v1.PythonCall
+	(*Widening)(nil),              // 20: millrace.v1.Widening
+	(*BadRecord)(nil),             // 21: millrace.v1.BadRecord
+	(*DeadLetter)(nil),            // 22: millrace.v1.DeadLetter
+	(*Counters)(nil),              // 23: millrace.v1.Counters
+	(*Output)(nil),                // 24: millrace.v1.Output
+	(*SessionResponse)(nil),       // 25: millrace.v1.SessionResponse
+	(*Attached)(nil),              // 26: millrace.v1.Attached
+	(*JobContext)(nil),            // 27: millrace.v1.JobContext
+	(*Overflow)(nil),              // 28: millrace.v1.Overflow
+	(*Lease)(nil),                 // 29: millrace.v1.Lease
+	(*Outputs)(nil),               // 30: millrace.v1.Outputs
+	(*Split)(nil),                 // 31: millrace.v1.Split
+	(*OutcomeAck)(nil),            // 32: millrace.v1.OutcomeAck
+	(*Revoke)(nil),                // 33: millrace.v1.Revoke
+	nil,                           // 34: millrace.v1.Attach.LabelsEntry
+	nil,                           // 35: millrace.v1.Counters.CustomEntry
+	(*durationpb.Duration)(nil),   // 36: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 37: google.protobuf.Timestamp
+	(*Plan)(nil),                  // 38: millrace.v1.Plan
+	(OutputKind)(0),               // 39: millrace.v1.OutputKind
+	(*JobSpec)(nil),               // 40: millrace.v1.JobSpec
+	(*StagePlan)(nil),             // 41: millrace.v1.StagePlan
+	(*Upload)(nil),                // 42: millrace.v1.Upload
+	(*FileList)(nil),              // 43: millrace.v1.FileList
+	(*Fragment)(nil),              // 44: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
-	4,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
-	9,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
-	15, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
-	10, // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
-	3,  // 4: millrace.v1.SessionRequest.permits:type_name -> millrace.v1.Permits
-	33, // 5: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
-	8,  // 6: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
-	15, // 7: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
-	5,  // 8: millrace.v1.Attach.crash:type_name -> millrace.v1.Crash
-	35, // 9: millrace.v1.Attach.time_left:type_name -> google.protobuf.Duration
-	6,  // 10: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
-	1,  // 11: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 12: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	35, // 13: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
-	11, // 14: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
-	6,  // 15: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
-	12, // 16: millrace.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	35, // 17: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
-	35, // 18: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
-	36, // 19: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
-	36, // 20: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
-	35, // 21: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
-	35, // 22: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
-	13, // 23: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
-	14, // 24: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
-	36, // 25: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
-	36, // 26: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
-	36, // 27: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
-	6,  // 28: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
-	1,  // 29: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 30: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
-	0,  // 31: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	23, // 32: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
-	22, // 33: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	17, // 34: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	35, // 35: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	37, // 36: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
-	23, // 37: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
-	16, // 38: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
-	35, // 39: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	35, // 40: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	35, // 41: millrace.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	35, // 42: millrace.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	35, // 43: millrace.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	17, // 44: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
-	20, // 45: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	19, // 46: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	18, // 47: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
-	17, // 48: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	7,  // 49: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	34, // 50: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	38, // 51: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
-	25, // 52: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
-	26, // 53: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	28, // 54: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	31, // 55: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	32, // 56: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	35, // 57: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	3,  // 58: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
-	7,  // 59: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	35, // 60: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	35, // 61: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	6,  // 62: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
-	6,  // 63: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	39, // 64: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	40, // 65: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	37, // 66: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	41, // 67: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	19, // 68: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	42, // 69: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
-	27, // 70: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
-	6,  // 71: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 72: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	7,  // 73: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	30, // 74: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	23, // 75: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	35, // 76: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	17, // 77: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	29, // 78: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
-	27, // 79: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
-	35, // 80: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	23, // 81: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
-	43, // 82: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	6,  // 83: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	6,  // 84: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 85: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	24, // 86: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	86, // [86:87] is the sub-list for method output_type
-	85, // [85:86] is the sub-list for method input_type
-	85, // [85:85] is the sub-list for extension type_name
-	85, // [85:85] is the sub-list for extension extendee
-	0,  // [0:85] is the sub-list for field type_name
+	5,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
+	10, // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
+	16, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
+	11, // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
+	4,  // 4: millrace.v1.SessionRequest.permits:type_name -> millrace.v1.Permits
+	34, // 5: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
+	9,  // 6: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
+	16, // 7: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
+	6,  // 8: millrace.v1.Attach.crash:type_name -> millrace.v1.Crash
+	36, // 9: millrace.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	7,  // 10: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
+	2,  // 11: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	8,  // 12: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
+	36, // 13: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	12, // 14: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
+	7,  // 15: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
+	13, // 16: millrace.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	36, // 17: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
+	36, // 18: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
+	37, // 19: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
+	37, // 20: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
+	36, // 21: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
+	36, // 22: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
+	14, // 23: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
+	15, // 24: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
+	0,  // 25: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
+	37, // 26: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
+	37, // 27: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
+	37, // 28: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
+	7,  // 29: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
+	2,  // 30: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	8,  // 31: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
+	1,  // 32: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	24, // 33: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
+	23, // 34: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	18, // 35: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	36, // 36: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	38, // 37: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	24, // 38: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
+	17, // 39: millrace.v1.Outcome.stop:type_name -> millrace.v1.Stop
+	36, // 40: millrace.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	36, // 41: millrace.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	36, // 42: millrace.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	36, // 43: millrace.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	36, // 44: millrace.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	18, // 45: millrace.v1.Stop.failure:type_name -> millrace.v1.Failure
+	21, // 46: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	20, // 47: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	19, // 48: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
+	18, // 49: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	8,  // 50: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	35, // 51: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	39, // 52: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	26, // 53: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
+	27, // 54: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
+	29, // 55: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	32, // 56: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	33, // 57: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	36, // 58: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	4,  // 59: millrace.v1.SessionResponse.permits:type_name -> millrace.v1.Permits
+	8,  // 60: millrace.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	36, // 61: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	36, // 62: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	7,  // 63: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
+	7,  // 64: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
+	40, // 65: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	41, // 66: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	38, // 67: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	42, // 68: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	20, // 69: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	43, // 70: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	28, // 71: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
+	7,  // 72: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	2,  // 73: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	8,  // 74: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	31, // 75: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	24, // 76: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	36, // 77: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	18, // 78: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	30, // 79: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	28, // 80: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
+	36, // 81: millrace.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	24, // 82: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	44, // 83: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	7,  // 84: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	7,  // 85: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	3,  // 86: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	25, // 87: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	87, // [87:88] is the sub-list for method output_type
+	86, // [86:87] is the sub-list for method input_type
+	86, // [86:86] is the sub-list for extension type_name
+	86, // [86:86] is the sub-list for extension extendee
+	0,  // [0:86] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }
@@ -3963,7 +4067,7 @@ func file_millrace_v1_session_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_session_proto_rawDesc), len(file_millrace_v1_session_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,

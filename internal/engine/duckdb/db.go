@@ -101,6 +101,24 @@ func (d *DB) Close() error {
 	return nil
 }
 
+// Snapshot returns a second connection, which keeps seeing the present content of a table's database. It doesn't
+// see temporary tables. Call release in place of its Close, and before the instance is closed.
+func (d *DB) Snapshot(ctx context.Context, table string) (_ *DB, release func(), _ error) {
+	second := &DB{threads: d.threads, prepared: map[string]*statement{}}
+	if bindings.Connect(d.db, &second.conn) == bindings.StateError {
+		return nil, nil, &Error{Kind: KindInternal, Message: "DuckDB refused a connection"}
+	}
+	release = func() {
+		second.forget()
+		bindings.Disconnect(&second.conn)
+	}
+	if err := second.exec(ctx, "BEGIN; FROM "+QuoteName(table)+" LIMIT 1"); err != nil { // a transaction starts with its first read
+		release()
+		return nil, nil, err
+	}
+	return second, release, nil
+}
+
 // Forget drops the prepared queries. Call it after a change to a view over a stream, which DuckDB
 // doesn't notice.
 func (d *DB) Forget() {

@@ -31,6 +31,7 @@ type instance interface {
 	Again(context.Context, string) (Result, error)
 	Attach(*Stream) error
 	AttachTable(string, *Table) error
+	Snapshot(context.Context, string) (*DB, func(), error)
 	Forget()
 	Progress() float64
 	Reads(string) (int, error)

@@ -7,6 +7,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/keyed"
 )
 
 // In a stream of changes, a group is pending from its change until its result is made. That happens after each
@@ -21,8 +23,15 @@ func (l *lease) finalizePending() error {
 	if !l.kept.pending {
 		return nil
 	}
-	l.kept.pending = false
-	return l.finalize(l.kept.query(l.ctx, l.kept.from(ofPending)))
+	return l.finalize(l.kept.takePending(l.ctx))
+}
+
+// takePending streams the rows of the pending groups, which then count as written.
+func (k *kept) takePending(ctx context.Context) processor.Records {
+	if k.pending = false; k.groups != nil {
+		return k.groups.Pending(keyed.Forever)
+	}
+	return k.query(ctx, k.from(ofPending))
 }
 
 // commitPending commits the results of the pending groups.
@@ -40,7 +49,7 @@ func (l *lease) commitPending() error {
 // keys returns the columns that identify a group. If the state holds whole records, only their window is known.
 func (k *kept) keys() []*pb.Column {
 	columns := k.plan.GetKept()
-	if len(k.plan.GetPartial()) == 0 {
+	if k.plan.GetCombine() == nil {
 		return columns[len(columns)-1:]
 	}
 	return columns[:k.plan.GetKeys()]
@@ -52,13 +61,29 @@ func (k *kept) beginPending(ctx context.Context) error {
 	if k.pending = true; begun || len(k.keys()) == 0 {
 		return nil
 	}
-	return k.db.Exec(ctx, "CREATE OR REPLACE TEMP TABLE touched ("+duckdb.ColumnList(k.keys())+")")
+	if k.groups != nil {
+		k.groups.Commit()
+		return nil
+	}
+	return k.db.Exec(ctx, "CREATE OR REPLACE TABLE touched ("+duckdb.ColumnList(k.keys())+")")
+}
+
+// touch makes the groups of new rows pending. Indexed groups note their keys when the rows are added.
+func (k *kept) touch(ctx context.Context, rows processor.Records) error {
+	if err := k.beginPending(ctx); err != nil || len(k.keys()) == 0 || k.groups != nil {
+		return err
+	}
+	return k.insert(ctx, "touched", k.keys(), rows)
 }
 
 // touchAll makes all groups pending.
 func (k *kept) touchAll(ctx context.Context) error {
 	if err := k.beginPending(ctx); err != nil || len(k.keys()) == 0 {
 		return err
+	}
+	if k.groups != nil {
+		k.groups.TouchAll()
+		return nil
 	}
 	return k.db.Exec(ctx, "INSERT INTO touched SELECT "+duckdb.NameList(k.keys())+" FROM kept")
 }
@@ -85,6 +110,10 @@ func (k *kept) from(join string) string {
 func (k *kept) pendingRows(ctx context.Context) (int64, error) {
 	if k == nil || !k.pending {
 		return 0, nil
+	}
+	if k.groups != nil {
+		rows, _ := k.groups.PendingRows()
+		return rows, nil
 	}
 	rows, _, err := k.number(ctx, "SELECT count(*) "+k.from(ofPending))
 	return rows, err

@@ -294,5 +294,9 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	if err := k.tables.save(to); err != nil {
 		return err
 	}
-	return k.kept.write(ctx, to)
+	write, err := k.kept.freeze(ctx)
+	if err != nil {
+		return err
+	}
+	return write(to)
 }

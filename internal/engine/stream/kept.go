@@ -5,16 +5,15 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"io"
 	"path/filepath"
 	"strconv"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/keyed"
 )
 
 // kept is a stream's state: a table with the partials or rows of the groups that are not final. The
@@ -22,11 +21,17 @@ import (
 type kept struct {
 	db      *duckdb.DB
 	plan    *pb.StreamStep
-	rows    int64 // in the table
+	rows    int64 // in the table or in groups
 	settled int64 // rows when the table was last replaced
 	// pending means that a stream of changes has groups whose last change is not written yet. The table
 	// `touched` has their keys.
 	pending bool
+
+	groups   *keyed.Groups // if not nil, it has the rows and the pending keys in place of the tables
+	mayIndex bool          // the rows may move into groups
+	credit   int64         // how many rows of groups may be combined
+	seen     *keyed.Seen   // the keys of DISTINCT; nil without it
+	memory   allowance     // for groups and seen
 }
 
 // newKept opens a DuckDB instance for the table.
@@ -39,8 +44,11 @@ func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept,
 		o.TempDir = filepath.Join(o.TempDir, "stream-"+rand.Text())
 	}
 	k := &kept{db: db, plan: plan}
+	if plan.GetDistinct() != nil {
+		k.seen = keyed.NewSeen()
+	}
 	if err = db.Lock(ctx, o); err == nil {
-		err = db.Exec(ctx, fmt.Sprintf("CREATE TEMP TABLE kept (%s)", duckdb.ColumnList(plan.GetKept())))
+		err = db.Exec(ctx, fmt.Sprintf("CREATE TABLE kept (%s)", duckdb.ColumnList(plan.GetKept())))
 	}
 	if now := plan.GetWindow().GetNowUnixMicros(); err == nil && now != 0 {
 		err = db.Exec(ctx, duckdb.FreezeClocks(now))
@@ -51,31 +59,51 @@ func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept,
 	return k, nil
 }
 
-func (k *kept) close() error { return k.db.Close() }
+func (k *kept) close() error {
+	k.memory.use(0)
+	return k.db.Close()
+}
 
 // add adds rows. In a stream of changes, their groups become pending.
 func (k *kept) add(ctx context.Context, batches []arrow.RecordBatch) error {
-	before := k.rows
-	if err := k.addWritten(ctx, batches); err != nil || !k.plan.GetChanges() || k.rows == before {
-		return err
-	}
-	if err := k.beginPending(ctx); err != nil || len(k.keys()) == 0 {
-		return err
-	}
-	return k.insert(ctx, "touched", k.keys(), batches)
+	return k.addRows(ctx, batches, k.plan.GetChanges())
 }
 
 // addWritten adds rows without making their groups pending.
 func (k *kept) addWritten(ctx context.Context, batches []arrow.RecordBatch) error {
-	for _, batch := range batches {
-		k.rows += batch.NumRows()
-	}
-	return k.insert(ctx, "kept", k.plan.GetKept(), batches)
+	return k.addRows(ctx, batches, false)
 }
 
-// insert appends some columns of batches to a table, and casts them.
-func (k *kept) insert(ctx context.Context, table string, columns []*pb.Column, batches []arrow.RecordBatch) error {
-	stream, err := duckdb.NewStream(ctx, records(batches))
+func (k *kept) addRows(ctx context.Context, batches []arrow.RecordBatch, pending bool) error {
+	var rows int64
+	for _, batch := range batches {
+		rows += batch.NumRows()
+	}
+	if err := k.index(ctx, rows); err != nil || rows == 0 {
+		return err
+	}
+	if pending {
+		if err := k.touch(ctx, records(batches)); err != nil {
+			return err
+		}
+	}
+	if k.groups != nil {
+		return k.addGroups(ctx, batches, pending)
+	}
+	k.rows += rows
+	return k.insert(ctx, "kept", k.plan.GetKept(), records(batches))
+}
+
+// insert appends some columns of rows to a table, and casts them.
+func (k *kept) insert(ctx context.Context, table string, columns []*pb.Column, rows processor.Records) error {
+	return k.attached(ctx, rows, func() error {
+		return k.db.Exec(ctx, fmt.Sprintf("INSERT INTO %s SELECT %s FROM %s()", table, duckdb.NameList(columns), duckdb.StreamFunction))
+	})
+}
+
+// attached calls read while duckdb.StreamFunction gives the rows, unless they have no batch.
+func (k *kept) attached(ctx context.Context, rows processor.Records, read func() error) error {
+	stream, err := duckdb.NewStream(ctx, rows)
 	if err != nil {
 		return err
 	}
@@ -86,7 +114,7 @@ func (k *kept) insert(ctx context.Context, table string, columns []*pb.Column, b
 	if err := k.db.Attach(stream); err != nil {
 		return err
 	}
-	return k.db.Exec(ctx, fmt.Sprintf("INSERT INTO %s SELECT %s FROM %s()", table, duckdb.NameList(columns), duckdb.StreamFunction))
+	return read()
 }
 
 // records returns batches as a stream. The caller still owns them.
@@ -104,11 +132,14 @@ func records(batches []arrow.RecordBatch) processor.Records {
 func (k *kept) settle(ctx context.Context) error {
 	const few = 10_000
 	combine := k.plan.GetCombine().GetSql().GetQuery()
+	if k.groups != nil {
+		return k.settleGroups(ctx, combine)
+	}
 	if combine == "" || k.rows < 2*k.settled+few {
 		return nil
 	}
 	if k.pending && len(k.keys()) > 0 {
-		if err := k.db.Exec(ctx, "CREATE OR REPLACE TEMP TABLE touched AS SELECT DISTINCT * FROM touched"); err != nil {
+		if err := k.db.Exec(ctx, "CREATE OR REPLACE TABLE touched AS SELECT DISTINCT * FROM touched"); err != nil {
 			return err
 		}
 	}
@@ -117,7 +148,7 @@ func (k *kept) settle(ctx context.Context) error {
 
 // replace swaps the table for the answer of a query that reads it as `batch`.
 func (k *kept) replace(ctx context.Context, query string) error {
-	err := k.db.Exec(ctx, "CREATE OR REPLACE TEMP VIEW batch AS FROM kept; CREATE TEMP TABLE next AS "+query+
+	err := k.db.Exec(ctx, "CREATE OR REPLACE TEMP VIEW batch AS FROM kept; CREATE TABLE next AS "+query+
 		"; DROP VIEW batch; DROP TABLE kept; ALTER TABLE next RENAME TO kept")
 	if err != nil {
 		return err
@@ -139,12 +170,19 @@ func (k *kept) number(ctx context.Context, query string, args ...string) (n int6
 
 // start returns the min or the max of the starts of the kept windows before a time, in microseconds.
 func (k *kept) start(ctx context.Context, extreme string, before int64) (start int64, found bool, err error) {
+	if k.groups != nil {
+		start, found = k.startOfGroups(extreme, before)
+		return start, found, nil
+	}
 	return k.number(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, k.plan.GetWindow().GetStart(), before))
 }
 
 // windows streams the rows of the windows that start before a time. If groups are pending, it leaves out
 // the others.
 func (k *kept) windows(ctx context.Context, before int64) processor.Records {
+	if k.groups != nil {
+		return k.groups.Pending(before - 1)
+	}
 	from := "FROM kept"
 	if k.pending {
 		from = k.from(ofPending)
@@ -154,6 +192,11 @@ func (k *kept) windows(ctx context.Context, before int64) processor.Records {
 
 // drop removes the windows that start before a time.
 func (k *kept) drop(ctx context.Context, before int64) error {
+	if k.groups != nil {
+		k.groups.Drop(before)
+		k.rows = k.groups.Size().Rows
+		return nil
+	}
 	return k.replace(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", k.plan.GetWindow().GetStart(), before))
 }
 
@@ -178,25 +221,6 @@ func (k *kept) query(ctx context.Context, query string) processor.Records {
 			result.Records()(yield)
 		}
 	}
-}
-
-// write writes the table as an Arrow stream. The rows of pending groups come first, in batches of their own.
-func (k *kept) write(ctx context.Context, to io.Writer) error {
-	w, queries := ipc.NewWriter(to), []string{"FROM kept"}
-	if k.pending {
-		queries = []string{k.from(ofPending), k.from(ofWritten)}
-	}
-	for _, query := range queries {
-		for batch, err := range k.query(ctx, query) {
-			if err == nil {
-				err = w.Write(batch)
-			}
-			if err != nil {
-				return err
-			}
-		}
-	}
-	return w.Close()
 }
 
 // window returns the start of the window that a time is in, both in microseconds.

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // The table's last row fails. Rows are in the checkpoint only if they were written before
@@ -21,7 +22,7 @@ func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer table.close() //nolint:errcheck // the test is over
-	const view = "DROP TABLE kept; CREATE TEMP VIEW kept AS SELECT if(n < 1999999, n, error('last row')) AS n FROM range(2000000) t(n)"
+	const view = "DROP TABLE kept; CREATE VIEW kept AS SELECT if(n < 1999999, n, error('last row')) AS n FROM range(2000000) t(n)"
 	if err := table.db.Exec(t.Context(), view); err != nil {
 		t.Fatal(err)
 	}
@@ -55,7 +56,7 @@ func TestAForgedCheckpointIsAnError(t *testing.T) {
 	k.kept, k.first = keptText(t, ""), false
 	k.job.Spec.Source = &pb.Source{}
 	var out bytes.Buffer
-	if err := errors.Join(k.kept.db.Exec(t.Context(), "INSERT INTO kept VALUES ('abc'), ('defg')"), k.kept.write(t.Context(), &out)); err != nil {
+	if err := errors.Join(k.kept.db.Exec(t.Context(), "INSERT INTO kept VALUES ('abc'), ('defg')"), writeRows(&out, []processor.Records{k.kept.all(t.Context())})); err != nil {
 		t.Fatal(err)
 	}
 	forged := strings.Replace(out.String(), "\x03\x00\x00\x00\x07", "\x03\x00\x00\x40\x07", 1) // a string's offset

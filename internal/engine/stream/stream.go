@@ -65,6 +65,8 @@ type Deps struct {
 	Resumable bool
 	// TempDir is where state spills; empty to keep it in memory.
 	TempDir string
+	// MemoryBytes is the worker's memory, or the job's limit if that is lower.
+	MemoryBytes int64
 }
 
 // step runs a stream's leases, and holds the keeper between them.
@@ -197,6 +199,8 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 		if k.kept, err = newKept(ctx, s.plan, o); err != nil {
 			return nil, err
 		}
+		k.kept.mayIndex = k.looksUp()
+		k.kept.memory = allowance{own: a.MemoryBytes / 3, shared: s.deps.MemoryBytes / 5} // garbage takes as much again
 	}
 	if err = k.load(ctx, from); err != nil {
 		return nil, err

@@ -1,0 +1,176 @@
+//go:build cgo
+
+package stream
+
+import (
+	"bufio"
+	"bytes"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"reflect"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// IndexAlways indexes states of any size, for a test that doesn't run in parallel.
+func IndexAlways(t testing.TB) {
+	before := indexRows
+	indexRows = math.MinInt64
+	t.Cleanup(func() { indexRows = before })
+}
+
+// sums is the state of a running sum n, by a window w and a key k.
+type sums struct {
+	*kept
+	t testing.TB
+}
+
+func newSums(t testing.TB, keyType string, indexed bool) sums {
+	combine := &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: "SELECT w, k, sum(n)::BIGINT AS n FROM batch GROUP BY 1, 2"}}}
+	k, err := newKept(t.Context(), &pb.StreamStep{
+		Kept: []*pb.Column{{Name: "w", Type: "BIGINT"}, {Name: "k", Type: keyType}, {Name: "n", Type: "BIGINT"}},
+		Keys: 2, Combine: combine, Changes: true, Window: &pb.Window{Start: "w"},
+	}, duckdb.Options{})
+	s := sums{k, t}
+	s.must(err)
+	t.Cleanup(func() { s.must(k.close()) })
+	k.mayIndex = indexed
+	return s
+}
+
+func (s sums) must(err error) {
+	if s.t.Helper(); err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+func (s sums) collect(rows processor.Records) (all streaming.Results) {
+	for batch, err := range rows {
+		s.must(err)
+		s.must(all.WriteRecords(batch))
+	}
+	return all
+}
+
+// change adds the answer of a query.
+func (s sums) change(query string, args ...any) {
+	rows := s.collect(s.query(s.t.Context(), fmt.Sprintf(query, args...)))
+	defer rows.Release()
+	s.must(s.add(s.t.Context(), rows.Records))
+	s.must(s.settle(s.t.Context()))
+}
+
+// take returns the totals of the pending groups.
+func (s sums) take() (totals [][]string) {
+	rows := s.collect(s.takePending(s.t.Context()))
+	defer rows.Release()
+	s.must(s.attached(s.t.Context(), records(rows.Records), func() (err error) {
+		totals, err = s.db.Rows(s.t.Context(), "SELECT w, hash(k), sum(n)::BIGINT FROM "+duckdb.StreamFunction+"() GROUP BY w, k ORDER BY ALL")
+		return err
+	}))
+	return totals
+}
+
+// restored returns the state from a checkpoint. The old state changes before the checkpoint is written.
+func (s sums) restored(indexed bool) sums {
+	ctx := s.t.Context()
+	pending, err := s.pendingRows(ctx)
+	s.must(err)
+	write, err := s.freeze(ctx)
+	s.must(err)
+	s.pending = false
+	s.change("SELECT range AS w, NULL::%s AS k, 1000 AS n FROM range(9)", s.plan.GetKept()[1].GetType())
+	s.must(s.drop(ctx, math.MaxInt64))
+	var out bytes.Buffer
+	s.must(write(&out))
+	next, k := newSums(s.t, s.plan.GetKept()[1].GetType(), indexed), bareKeeper()
+	k.kept, k.first, k.job.Spec.Source = next.kept, false, &pb.Source{}
+	s.must(k.load(ctx, &checkpoint{head: &progress{PendingRows: pending}, rest: bufio.NewReader(&out)}))
+	return next
+}
+
+// A state that is indexed, restored and short of memory has the groups of a plain table.
+func TestIndexedGroupsEqualTheTable(t *testing.T) {
+	IndexAlways(t)
+	keys := [][2]string{
+		{"STRUCT(a BOOLEAN, b VARCHAR[])", "{a: nullif(i % 3, 2) = 0, b: [repeat('x', i), NULL, ''][:i % 4]}"},
+		{"DOUBLE", "(['0', '-0', 'nan', '-nan', '1.5'][i % 5 + 1])::DOUBLE"},
+		{"MAP(BIGINT, DECIMAL(30,2))", "MAP {i * 256: (50 - i)::DECIMAL(30,2)}"},
+		{"TIMESTAMP WITH TIME ZONE", "to_timestamp(i - 9)"},
+	}
+	for seed, key := range keys[:longtest.Size(1, len(keys))] {
+		r, ctx := rand.New(rand.NewPCG(uint64(seed), 1)), t.Context()
+		got, want := newSums(t, key[0], true), newSums(t, key[0], false)
+		for epoch := range 12 {
+			rows, touches := 1+r.IntN(400), epoch == 5 || epoch == 11
+			for _, s := range []sums{got, want} {
+				s.change("SELECT nullif(i %% 7, 6) AS w, if(i %% 11 > 0, %s, NULL) AS k, i - 99 AS n FROM (SELECT (hash(range, %d) %% 300)::BIGINT AS i FROM range(%d))", key[1], epoch, rows)
+				if s.must(s.drop(ctx, int64(epoch/4))); touches {
+					s.must(s.touchAll(ctx))
+				}
+			}
+			if indexed := got.groups != nil; indexed != (epoch < 9) {
+				t.Fatalf("%s, epoch %d: indexed is %t", key[0], epoch, indexed)
+			}
+			switch epoch {
+			case 3, 10:
+				got = got.restored(epoch == 3)
+			case 8:
+				got.memory.own = 1
+				continue
+			}
+			if got, want := got.take(), want.take(); !reflect.DeepEqual(got, want) {
+				t.Fatalf("%s, epoch %d: got %v, want %v", key[0], epoch, got, want)
+			}
+		}
+	}
+}
+
+// filled returns a state with some keys.
+func filled(t testing.TB, keys int, indexed bool) sums {
+	IndexAlways(t)
+	s := newSums(t, "VARCHAR", indexed)
+	for from := 0; from < keys; from += 100_000 {
+		s.change("SELECT 0 AS w, 'user-' || range AS k, 1 AS n FROM range(%d, %d)", from, from+100_000)
+		s.pending = false
+	}
+	return s
+}
+
+func TestAnEpochVisitsFewRows(t *testing.T) {
+	const keys, changed, epochs = 200_000, 100, 5
+	s := filled(t, keys, true)
+	s.groups.Visited = 0
+	for epoch := range epochs {
+		s.change("SELECT 0 AS w, 'user-' || range AS k, 1 AS n FROM range(%d)", changed)
+		if totals := s.take(); len(totals) != changed || totals[0][2] != fmt.Sprint(epoch+2) {
+			t.Fatalf("epoch %d: %v", epoch, totals)
+		}
+	}
+	if s.groups.Visited > 10*changed*epochs || s.rows != keys {
+		t.Errorf("%d rows were visited, and %d are kept", s.groups.Visited, s.rows)
+	}
+}
+
+// BenchmarkLargeState measures the state's share of an epoch, with and without the index.
+func BenchmarkLargeState(b *testing.B) {
+	for _, c := range []struct{ keys, changed int }{{200_000, 100}, {200_000, 50_000}, {5_000_000, 100}, {5_000_000, 50_000}} {
+		for _, indexed := range []bool{false, true} {
+			b.Run(fmt.Sprintf("keys=%d/changed=%d/indexed=%t", c.keys, c.changed, indexed), func(b *testing.B) {
+				s := filled(b, c.keys, indexed)
+				for b.Loop() {
+					s.change("SELECT 0 AS w, 'user-' || (hash(range, %d) %% %d) AS k, 1 AS n FROM range(%d)", rand.Int32(), c.keys, c.changed)
+					rows := s.collect(s.takePending(b.Context()))
+					rows.Release()
+				}
+				b.ReportMetric(float64(s.memory.used)/1e6, "keyed-MB")
+			})
+		}
+	}
+}

@@ -1,0 +1,66 @@
+// Package keyed holds a stream's state by key, so that an epoch's cost follows the keys that it changes.
+// Groups holds rows, and Seen only keys. Both live in memory, and take a snapshot without copying their content.
+package keyed
+
+import (
+	"hash/maphash"
+	"maps"
+	"math"
+)
+
+// Forever is the window of keys that have none.
+const Forever = math.MaxInt64
+
+// seed keeps an input from choosing the buckets of its keys.
+var seed = maphash.MakeSeed()
+
+// windows holds bytes by the start of their window, and then by bucket. The bytes of a bucket are appended to
+// or replaced, but never changed, so that a snapshot can share them.
+type windows map[int64]*window
+
+type window struct {
+	buckets map[uint32][]byte
+	size    Size
+}
+
+// Size is an amount of state.
+type Size struct{ Rows, Bytes int64 }
+
+func (s *Size) add(rows, bytes int64) { s.Rows, s.Bytes = s.Rows+rows, s.Bytes+bytes }
+
+// bucketOf returns one of 65,536 buckets. Five million keys make buckets of about 1 KB.
+func bucketOf(hash uint64) uint32 { return uint32(uint16(hash)) }
+
+// bucketBytes is the memory of an empty bucket.
+const bucketBytes = 64
+
+// open returns a window, which it adds if it is new.
+func (ws windows) open(start int64) *window {
+	w := ws[start]
+	if w == nil {
+		w = &window{buckets: map[uint32][]byte{}}
+		ws[start] = w
+	}
+	return w
+}
+
+func (ws windows) size() (sum Size) {
+	for _, w := range ws {
+		sum.add(w.size.Rows, w.size.Bytes+bucketBytes*int64(len(w.buckets)))
+	}
+	return sum
+}
+
+func (ws windows) drop(before int64) {
+	maps.DeleteFunc(ws, func(start int64, _ *window) bool { return start < before })
+}
+
+// starts returns the starts before a time.
+func (ws windows) starts(before int64) (starts []int64) {
+	for start := range ws {
+		if start < before {
+			starts = append(starts, start)
+		}
+	}
+	return starts
+}

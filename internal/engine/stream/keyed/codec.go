@@ -1,0 +1,218 @@
+package keyed
+
+import (
+	"bytes"
+	"encoding/binary"
+	"math"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/bitutil"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+)
+
+// An encoded value starts with a varint: 0 for NULL, and otherwise its length plus 1. Its bytes, elements or
+// fields follow. A number omits its high zero bytes, and a boolean is only a length.
+
+// Supports reports whether Groups can hold columns of these types.
+func Supports(fields []arrow.Field) bool {
+	return !slices.ContainsFunc(fields, func(f arrow.Field) bool {
+		switch t := f.Type.(type) {
+		case *arrow.ListType, *arrow.MapType, *arrow.StructType:
+			return !Supports(t.(arrow.NestedType).Fields())
+		case *arrow.DictionaryType:
+			return true
+		case *arrow.StringType, *arrow.BinaryType, arrow.FixedWidthDataType:
+			return false
+		}
+		return true
+	})
+}
+
+// encoder appends the value of a row.
+type encoder func(to []byte, row int) []byte
+
+// encodeColumns returns the encoder of several columns. In a key, floats that SQL considers equal get equal bytes.
+func encodeColumns(columns []arrow.Array, key bool) encoder {
+	encoders := make([]encoder, len(columns))
+	for i, c := range columns {
+		encoders[i] = encodeValid(c, key)
+	}
+	return func(to []byte, row int) []byte {
+		for i, encode := range encoders {
+			if columns[i].IsNull(row) {
+				to = append(to, 0)
+			} else {
+				to = encode(to, row)
+			}
+		}
+		return to
+	}
+}
+
+func encodeValid(column arrow.Array, key bool) encoder {
+	switch c := column.(type) {
+	case *array.Boolean:
+		return func(to []byte, row int) []byte {
+			if c.Value(row) {
+				return appendLength(to, 1)
+			}
+			return appendLength(to, 0)
+		}
+	case *array.String:
+		return func(to []byte, row int) []byte { return appendBytes(to, c.Value(row)) }
+	case *array.Binary:
+		return func(to []byte, row int) []byte { return appendBytes(to, c.Value(row)) }
+	case *array.Struct:
+		fields := make([]arrow.Array, c.NumField())
+		for i := range fields {
+			fields[i] = c.Field(i)
+		}
+		encode := encodeColumns(fields, key)
+		return func(to []byte, row int) []byte { return encode(appendLength(to, 0), row) }
+	case array.ListLike:
+		encode := encodeColumns([]arrow.Array{c.ListValues()}, key)
+		return func(to []byte, row int) []byte {
+			from, end := c.ValueOffsets(row)
+			to = appendLength(to, int(end-from))
+			for i := from; i < end; i++ {
+				to = encode(to, int(i))
+			}
+			return to
+		}
+	case *array.Float32:
+		if key {
+			return func(to []byte, row int) []byte {
+				return binary.LittleEndian.AppendUint32(appendLength(to, 4), math.Float32bits(canonical(c.Value(row))))
+			}
+		}
+	case *array.Float64:
+		if key {
+			return func(to []byte, row int) []byte {
+				return binary.LittleEndian.AppendUint64(appendLength(to, 8), math.Float64bits(canonical(c.Value(row))))
+			}
+		}
+	}
+	data, width := column.Data(), column.DataType().(arrow.FixedWidthDataType).BitWidth()/8
+	return func(to []byte, row int) []byte {
+		value := data.Buffers()[1].Bytes()[(data.Offset()+row)*width:][:width]
+		return appendBytes(to, bytes.TrimRight(value, "\x00"))
+	}
+}
+
+// canonical returns one value for both zeros, and one for all NaNs.
+func canonical[F float32 | float64](f F) F {
+	switch {
+	case f == 0:
+		return 0
+	case math.IsNaN(float64(f)):
+		return F(math.NaN())
+	}
+	return f
+}
+
+func appendLength(to []byte, n int) []byte { return binary.AppendUvarint(to, uint64(n)+1) }
+
+func appendBytes[B string | []byte](to []byte, value B) []byte {
+	return append(appendLength(to, len(value)), value...)
+}
+
+// cutLength reverses appendLength. The length of NULL is -1.
+func cutLength(from []byte) (n int, rest []byte) {
+	if from[0] < 0x80 {
+		return int(from[0]) - 1, from[1:]
+	}
+	length, size := binary.Uvarint(from)
+	return int(length) - 1, from[size:]
+}
+
+// decoder builds one Arrow array from encoded values.
+type decoder struct {
+	typ         arrow.DataType
+	id          arrow.Type
+	width       int // of a fixed-width value, in bytes
+	rows, nulls int
+	valid, data []byte
+	offsets     []int32
+	children    []*decoder
+}
+
+func newDecoders(fields []arrow.Field) (decoders []*decoder) {
+	for _, f := range fields {
+		d := &decoder{typ: f.Type, id: f.Type.ID(), offsets: []int32{0}}
+		switch t := f.Type.(type) {
+		case arrow.NestedType:
+			d.children = newDecoders(t.Fields())
+		case arrow.FixedWidthDataType:
+			d.width = t.BitWidth() / 8
+		}
+		decoders = append(decoders, d)
+	}
+	return decoders
+}
+
+var null = []byte{0}
+
+// decode appends the first value of some bytes, and returns the rest.
+func (d *decoder) decode(from []byte) []byte {
+	n, from := cutLength(from)
+	valid := n >= 0
+	if !valid {
+		n, d.nulls = 0, d.nulls+1
+	}
+	d.valid = appendBit(d.valid, d.rows, valid)
+	switch d.id {
+	case arrow.BOOL:
+		d.data = appendBit(d.data, d.rows, n == 1)
+	case arrow.STRING, arrow.BINARY:
+		d.data, from = append(d.data, from[:n]...), from[n:]
+		d.offsets = append(d.offsets, int32(len(d.data)))
+	case arrow.LIST, arrow.MAP:
+		for range n {
+			from = d.children[0].decode(from)
+		}
+		d.offsets = append(d.offsets, int32(d.children[0].rows))
+	case arrow.STRUCT:
+		for _, field := range d.children {
+			if valid {
+				from = field.decode(from)
+			} else {
+				field.decode(null)
+			}
+		}
+	default:
+		d.data, from = append(append(d.data, from[:n]...), make([]byte, d.width-n)...), from[n:]
+	}
+	d.rows++
+	return from
+}
+
+func appendBit(bits []byte, at int, set bool) []byte {
+	if at%8 == 0 {
+		bits = append(bits, 0)
+	}
+	bitutil.SetBitTo(bits, at, set)
+	return bits
+}
+
+// finish returns the array, and empties the decoder. The garbage collector frees the array.
+func (d *decoder) finish() arrow.ArrayData {
+	valid, offsets, data := memory.NewBufferBytes(d.valid), memory.NewBufferBytes(arrow.GetBytes(d.offsets)), memory.NewBufferBytes(d.data)
+	buffers := []*memory.Buffer{valid, data}
+	switch d.id {
+	case arrow.STRING, arrow.BINARY:
+		buffers = []*memory.Buffer{valid, offsets, data}
+	case arrow.LIST, arrow.MAP:
+		buffers = []*memory.Buffer{valid, offsets}
+	case arrow.STRUCT:
+		buffers = buffers[:1]
+	}
+	var children []arrow.ArrayData
+	for _, child := range d.children {
+		children = append(children, child.finish())
+	}
+	made := array.NewData(d.typ, d.rows, buffers, children, d.nulls, 0)
+	d.rows, d.nulls, d.valid, d.data, d.offsets = 0, 0, nil, make([]byte, 0, cap(d.data)), make([]int32, 1, len(d.offsets))
+	return made
+}

@@ -1,0 +1,81 @@
+package keyed
+
+import (
+	"bufio"
+	"bytes"
+	"crypto/sha256"
+	"encoding/binary"
+	"hash/maphash"
+	"io"
+	"maps"
+	"slices"
+)
+
+// digestBytes is how much of a key's SHA-256 stands for the key.
+const digestBytes = 16
+
+// Seen is a set of keys, each in a window.
+type Seen struct{ windows windows }
+
+// NewSeen returns an empty set.
+func NewSeen() *Seen { return &Seen{windows{}} }
+
+// Add adds a key, and reports whether it is new in its window.
+func (s *Seen) Add(start int64, key []byte) bool {
+	digest := sha256.Sum256(key)
+	return s.add(start, digest[:digestBytes])
+}
+
+func (s *Seen) add(start int64, digest []byte) bool {
+	w, at := s.windows.open(start), bucketOf(maphash.Bytes(seed, digest))
+	if bytes.Contains(w.buckets[at], digest) { // a match across two digests is as unlikely as a collision
+		return false
+	}
+	w.buckets[at] = append(w.buckets[at], digest...)
+	w.size.add(1, digestBytes)
+	return true
+}
+
+// Drop removes the windows that start before a time.
+func (s *Seen) Drop(before int64) { s.windows.drop(before) }
+
+// Size returns the size of the set.
+func (s *Seen) Size() Size { return s.windows.size() }
+
+// Snapshot returns a function that writes the present keys. Another goroutine may call it while the set changes.
+// Each window has its start, its number of keys, and their digests. A window without keys marks the end.
+func (s *Seen) Snapshot() func(io.Writer) error {
+	head := func(start, keys int64) []byte {
+		return binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(nil, uint64(start)), uint64(keys))
+	}
+	var parts [][]byte
+	for start, w := range s.windows {
+		parts = slices.AppendSeq(append(parts, head(start, w.size.Rows)), maps.Values(w.buckets))
+	}
+	return func(to io.Writer) error {
+		buffered := bufio.NewWriterSize(to, batchBytes)
+		for _, part := range append(parts, head(0, 0)) {
+			if _, err := buffered.Write(part); err != nil {
+				return err
+			}
+		}
+		return buffered.Flush()
+	}
+}
+
+// Load adds the keys of a snapshot, and reads nothing after it.
+func (s *Seen) Load(from io.Reader) error {
+	digest := make([]byte, digestBytes)
+	for {
+		var head struct{ Start, Keys int64 }
+		if err := binary.Read(from, binary.LittleEndian, &head); err != nil || head.Keys == 0 {
+			return err
+		}
+		for range head.Keys {
+			if _, err := io.ReadFull(from, digest); err != nil {
+				return err
+			}
+			s.add(head.Start, digest)
+		}
+	}
+}

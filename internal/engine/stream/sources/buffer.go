@@ -45,6 +45,8 @@ type End struct {
 	Bytes int
 	// Position is that of the next message.
 	Position int64
+	// Envelope is a JSON object with the message's key, time and so on, as far as the job reads them.
+	Envelope string
 }
 
 // Cut splits a piece after n bytes, which must be the end of a record.
@@ -128,6 +130,9 @@ type Buffer struct {
 	room      chan struct{} // something was taken
 
 	files map[string]fileIdentity // by fragment
+
+	flow    flow
+	blocked func() // called regularly while Put waits; only the source's goroutine uses it
 }
 
 // fileIdentity identifies the file of a fragment: to users by its name, and to a later run by its
@@ -151,8 +156,12 @@ func (b *Buffer) Put(ctx context.Context, p Piece) error {
 		p.Came = now
 	}
 	for !b.put(p) {
+		if b.blocked != nil {
+			b.blocked()
+		}
 		select {
 		case <-b.room:
+		case <-time.After(measureEvery):
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -172,6 +181,9 @@ func (b *Buffer) put(p Piece) bool {
 	}
 	b.fragments[p.Fragment] = time.Time{}
 	b.bytes += p.size()
+	if !b.flow.measured {
+		b.flow.arrived += float64(p.size())
+	}
 	if n := len(b.pieces); n > 0 && b.pieces[n-1].joins(&p) {
 		b.pieces[n-1].extend(p)
 		return true

@@ -162,7 +162,9 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 			t.close()
 		}
 	}()
+	to.setUnit(1)
 	if !f.Ends {
+		to.blocked = r.measure
 		to.Hear(time.Now())
 	}
 	var listed time.Time

@@ -23,8 +23,6 @@ import (
 const (
 	// partitionsEvery is how often new partitions are looked for, and offsets are committed.
 	partitionsEvery = 10 * time.Second
-	// askEvery is how often the brokers are asked where the partitions end.
-	askEvery = 250 * time.Millisecond
 	// fetchWait is how long a broker waits if it has no messages.
 	fetchWait = 500 * time.Millisecond
 	// fetchBytes limits one fetch from a partition. Compressed messages can take far more memory.
@@ -135,7 +133,7 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 		return err
 	}
 	defer client.Close()
-	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, newline: text.Newline()}
+	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, heard: Positions{}, newline: text.Newline()}
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	ctx, stop := context.WithCancel(ctx)
@@ -174,6 +172,9 @@ type consumer struct {
 	to     *Buffer
 	at     Positions // of the next message in each partition that is being read
 	ends   Positions // of the partitions at the start
+	heard  Positions // the last known ends; only watch uses them
+
+	bytes, offsets float64 // of recent pieces
 
 	newline byte // ends each message
 
@@ -189,7 +190,7 @@ func (r *consumer) watch(ctx context.Context) {
 			r.hear(ends, asked)
 		}
 		select {
-		case <-time.After(askEvery):
+		case <-time.After(measureEvery):
 		case <-ctx.Done():
 		}
 	}
@@ -203,6 +204,10 @@ func (r *consumer) hear(ends kadm.ListedOffsets, asked time.Time) {
 		name := partition(end.Topic, end.Partition)
 		stored, _ := r.delivered.Load(name)
 		at, _ := stored.(int64) // 0 for a new partition
+		if before, known := r.heard[name]; known {
+			r.to.arrive(max(end.Offset-before, 0))
+		}
+		r.heard[name] = end.Offset
 		r.to.setUnread(name, end.Offset-at)
 		unread := at < end.Offset
 		if unread || outage {
@@ -302,6 +307,13 @@ func (r *consumer) look(ctx context.Context) error {
 	return err
 }
 
+// weigh updates the mean size of recent messages.
+func (r *consumer) weigh(p *Piece) {
+	const decay = 0.99
+	r.bytes, r.offsets = decay*r.bytes+float64(len(p.Text)), decay*r.offsets+float64(p.To-p.From)
+	r.to.setUnit(r.bytes / max(r.offsets, 1))
+}
+
 // take delivers the fetched messages.
 func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 	fetches.EachPartition(func(p kgo.FetchTopicPartition) {
@@ -323,14 +335,15 @@ func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 				}
 				before := len(piece.Text)
 				if piece.Text = r.append(piece.Text, m.Value, r.newline); len(m.Value) > 0 {
-					piece.Ends = append(piece.Ends, End{len(piece.Text) - before, m.Offset + 1})
+					piece.Ends = append(piece.Ends, End{Bytes: len(piece.Text) - before, Position: m.Offset + 1})
 				}
 			}
 			left = left[n:]
 			piece.To = r.at[name]
+			r.weigh(&piece)
 			err = r.to.Put(ctx, piece)
+			r.delivered.Store(name, piece.To)
 		}
-		r.delivered.Store(name, r.at[name])
 		if err == nil && r.at[name] >= p.LastStableOffset {
 			r.to.Rest(name)
 		}

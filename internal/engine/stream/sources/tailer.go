@@ -44,6 +44,7 @@ type tail struct {
 	of       *pb.Fragment // as it was listed
 	file     *content     // nil while it is closed
 	size     int64        // when it was listed
+	largest  int64        // the largest size that was seen
 	read     int64        // bytes read
 	before   []byte       // the last of those bytes; empty if the input is finite
 	grew     time.Time
@@ -98,6 +99,10 @@ func (r *tailer) look(ctx context.Context) error {
 			t = r.add(key, t.emptied+1, fragment)
 		}
 		t.of, t.size = fragment, size
+		if before == nil { // the first listing finds a backlog, not arrivals
+			t.largest = fragment.GetSizeBytes()
+		}
+		t.measure(size)
 		r.to.SetName(t.id, fragment.GetName()) // it may have been renamed
 	}
 	if r.files.Ends {
@@ -255,6 +260,7 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 		return false, err
 	}
 	t.read, t.grew = t.read+int64(len(chunk)), time.Now()
+	t.measure(t.largest)
 	if err := r.remember(t, t.file); err != nil {
 		return false, err
 	}
@@ -279,7 +285,7 @@ func (t *tail) more(file *content) (chunk []byte, follows bool, err error) {
 	chunk, err = file.read(t.read-before, before+min(chunkBytes, max(size-t.read, 0)))
 	chunk, follows = bytes.CutPrefix(chunk, t.before)
 	if file.unpack == nil && len(chunk) > 0 {
-		t.to.setUnread(t.id, size-t.read-int64(len(chunk)))
+		t.measure(size)
 	}
 	return chunk, follows, err
 }

@@ -1,7 +1,8 @@
-// Package pace decides how long a stream's records gather before they are processed together. An epoch of
-// n records takes about a + b·n, so the longest interval that meets the latency target is the cheapest.
-// The package reads no clock.
+// Package pace turns a stream's latency target into the time for which records gather (Pace), the size of
+// slices (Slices) and the number of slots (Slots). The ledger decides which slots the stream gets. The
+// package reads no clock.
 //
+// An epoch of n records takes about a + b·n, so the longest interval that meets the target is the cheapest.
 // The linear model is from T. Das et al., Adaptive Stream Processing using Dynamic Batch Sizing, SoCC
 // 2014. Backing off at once after a missed target is from D. Crankshaw et al., Clipper, NSDI 2017.
 package pace
@@ -27,9 +28,11 @@ const (
 	dear = 0.5
 	// aim is the share of the target that is used. The rest covers model errors and delivery.
 	aim = 0.75
+	// near is the share of the target from which the interval is cut at once.
+	near = 0.9
 	// aside is the largest share of the target that is reserved for slow epochs.
 	aside = 0.25
-	// step limits the interval's relative change, unless the target was missed.
+	// step limits the interval's relative change, unless the latency is near the target.
 	step = 0.1
 )
 
@@ -49,6 +52,7 @@ type Pace struct {
 // The size limits of the first epoch and of later ones, in bytes.
 const (
 	firstBytes = 1 << 20
+	minBytes   = 64 << 10
 	maxBytes   = 4 << 20
 )
 
@@ -60,7 +64,8 @@ func (p *Pace) Most() int64 {
 	if p.speed == 0 {
 		return firstBytes
 	}
-	return max(firstBytes, min(maxBytes, int64(p.speed*within.Seconds()/2)))
+	fixed, _ := p.Model() // smaller epochs don't reduce it
+	return max(minBytes, min(maxBytes, int64(p.speed*max(within.Seconds()/2, 2*fixed))))
 }
 
 // Epoch holds the measurements of one epoch.
@@ -78,7 +83,7 @@ type Epoch struct {
 // Learn takes an epoch into account.
 func (p *Pace) Learn(e Epoch) {
 	n, w := float64(e.Records), e.Took.Seconds()
-	if now := float64(e.Bytes) / max(w, 1e-6); now > p.speed || e.Bytes >= firstBytes/2 {
+	if now := float64(e.Bytes) / max(w, 1e-6); now > p.speed || e.Bytes >= min(p.Most(), firstBytes)/2 {
 		p.speed = now
 	}
 	if p.weight > 0 {
@@ -125,13 +130,14 @@ func (p *Pace) adjust(age time.Duration) {
 	longest := (aim*p.Ceiling.Seconds() - p.spread - a) / (1 + load)
 	shortest := a / max(busy-load, 0.01)
 	if longest < shortest { // the further off the target is, the less is spent on it
-		shortest = max(shortest, min(shortest*shortest/max(longest, 1e-9), a/dear))
+		shortest = max(shortest, shortest*shortest/max(longest, 1e-9))
 	}
+	shortest = min(shortest, a/dear) // under a high load, enough records gather during the previous epoch
 	want := max(shortest, min(longest, a/cheap), 0)
 	switch {
 	case p.interval == 0:
 		p.interval = want
-	case age > p.Ceiling:
+	case age.Seconds() > near*p.Ceiling.Seconds():
 		p.interval = max(min(p.interval*(1-step), want), shortest)
 	case math.Abs(want-p.interval) > p.interval*step/2:
 		p.interval += max(-step*p.interval, min(step*p.interval+1e-4, want-p.interval))

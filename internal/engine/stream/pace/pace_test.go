@@ -86,3 +86,49 @@ func TestImpossibleCeilingIsNotChased(t *testing.T) {
 		t.Error("it is thought to be kept")
 	}
 }
+
+func TestTargetHoldsSoonAfterTheRateTriples(t *testing.T) {
+	const fixed, record, target, before = 0.005, 1e-5, 0.2, 200
+	for _, load := range []float64{0.1, 0.3, 0.5, 0.7, 0.8, 0.85, 0.9} {
+		for seed := range uint64(20) {
+			p, random := &Pace{Ceiling: seconds(target)}, rand.New(rand.NewPCG(seed, 2))
+			rate, took := load/record/3, fixed
+			for i := -before - int(seed); i < 300; i++ {
+				if i == 0 {
+					rate *= 3
+				}
+				gathered := max(took, p.Interval().Seconds())
+				n := math.Ceil(gathered * rate)
+				took = (fixed + n*record) * (0.9 + 0.2*random.Float64())
+				p.Learn(Epoch{Records: int64(n), Gathered: seconds(gathered), Took: seconds(took), Age: seconds(gathered + took)})
+				if i >= 5 && gathered+took > target {
+					t.Fatalf("load %v, seed %d: epoch %d after the step is %.3f s old", load, seed, i, gathered+took)
+				}
+			}
+		}
+	}
+}
+
+// A backlog looks like a very high rate.
+func TestNoLongWaitAfterABacklog(t *testing.T) {
+	const took = 50 * time.Millisecond
+	p := &Pace{Ceiling: 200 * time.Millisecond}
+	p.Learn(Epoch{Records: 1000, Gathered: time.Millisecond, Took: took + 10*time.Millisecond, Age: took})
+	for i := range 50 {
+		age := p.Interval() + took
+		if age > p.Ceiling {
+			t.Fatalf("epoch %d is %v old", i, age)
+		}
+		p.Learn(Epoch{Records: 1, Gathered: p.Interval(), Took: took, Age: age})
+	}
+}
+
+func TestEpochsOfASlowQueryShrink(t *testing.T) {
+	var p Pace
+	for range 5 {
+		p.Learn(Epoch{Records: p.Most() / 100, Bytes: p.Most(), Took: time.Duration(p.Most()) * 5 * time.Microsecond})
+	}
+	if took := time.Duration(p.Most()) * 5 * time.Microsecond; took > within {
+		t.Errorf("an epoch takes %v", took)
+	}
+}

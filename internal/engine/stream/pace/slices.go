@@ -1,0 +1,106 @@
+package pace
+
+import (
+	"math"
+	"time"
+)
+
+const (
+	// sliceShare is the share of the latency target that a slice takes.
+	sliceShare = 0.2
+	// backlogSlice is how long a slice takes during a backlog, in seconds.
+	backlogSlice = 0.2
+	// backlogWork is how many times its fixed cost a slice's records take at least, during a backlog.
+	backlogWork = 4
+	// growth is how many times larger than all recent slices the next may be.
+	growth = 4
+	// varied is the ratio of sizes from which slices reveal their fixed cost.
+	varied = 1.5
+	// recentSlices is how many slices the model rests on.
+	recentSlices = 32
+)
+
+// Slices chooses the size of slices. A slice has a fixed cost, such as the start of a program, and a cost per
+// byte. Only the second shrinks with the slice. Only Target needs to be set.
+type Slices struct {
+	// Target is the latency target.
+	Target time.Duration
+
+	count             int
+	recent            []timing
+	smallest, largest float64 // of the recent slices, in bytes
+	fixed, perByte    float64 // in seconds
+}
+
+// timing is the measurement of one slice.
+type timing struct{ bytes, seconds float64 }
+
+// Learn takes into account how long an executor worked on a slice.
+func (s *Slices) Learn(bytes int64, took time.Duration) {
+	if bytes <= 0 {
+		return
+	}
+	if s.count++; s.count == 2 || len(s.recent) == recentSlices { // the first slice included the steps' start
+		s.recent = s.recent[1:]
+	}
+	s.recent = append(s.recent, timing{float64(bytes), took.Seconds()})
+	var mean timing
+	n, fastest := float64(len(s.recent)), math.Inf(1)
+	s.smallest, s.largest = math.Inf(1), 0
+	for _, t := range s.recent {
+		mean.bytes, mean.seconds = mean.bytes+t.bytes/n, mean.seconds+t.seconds/n
+		s.smallest, s.largest, fastest = min(s.smallest, t.bytes), max(s.largest, t.bytes), min(fastest, t.seconds)
+	}
+	if s.revealing() {
+		low, high := intercept(s.recent, mean)
+		s.fixed = max(min(s.fixed, high), low, 0) // noise alone doesn't move it
+	}
+	s.fixed = min(s.fixed, fastest)
+	s.perByte = max((mean.seconds-s.fixed)/mean.bytes, 1e-12)
+}
+
+// revealing reports whether the recent slices tell the fixed cost from the cost per byte.
+func (s *Slices) revealing() bool { return len(s.recent) > 2 && s.largest >= varied*s.smallest }
+
+// intercept returns the time of an empty slice by least squares, minus and plus two standard errors.
+func intercept(timings []timing, mean timing) (low, high float64) {
+	var xx, xy, yy float64
+	for _, t := range timings {
+		x, y := t.bytes-mean.bytes, t.seconds-mean.seconds
+		xx, xy, yy = xx+x*x, xy+x*y, yy+y*y
+	}
+	n, slope := float64(len(timings)), xy/xx
+	variance := max(yy-slope*xy, 0) / (n - 2) * (1/n + mean.bytes*mean.bytes/xx)
+	at, doubt := mean.seconds-slope*mean.bytes, 2*math.Sqrt(variance)
+	return at - doubt, at + doubt
+}
+
+// Size returns how many bytes the next slice may have. A slice has at least one record, and the first has
+// only one.
+func (s *Slices) Size(behind bool) int64 {
+	if s.count == 0 {
+		return 1
+	}
+	work := max(min(sliceShare*s.Target.Seconds(), within.Seconds())-s.fixed, s.fixed)
+	if behind {
+		work = max(work, backlogSlice-s.fixed, backlogWork*s.fixed)
+	}
+	size := min(work/s.perByte, growth*s.largest)
+	if behind && s.count > 1 && !s.revealing() {
+		size = max(size, 2*s.largest)
+	}
+	return int64(max(min(size, maxBytes), 1))
+}
+
+// Cost returns the seconds that a byte takes in a full slice; 0 until that is known.
+func (s *Slices) Cost(behind bool) float64 {
+	if s.count < 2 {
+		return 0
+	}
+	return s.perByte + s.fixed/max(float64(s.Size(behind)), s.smallest)
+}
+
+// Interval returns how long a record waits for its slice to fill. Waiting saves only fixed costs.
+func (s *Slices) Interval() time.Duration {
+	return time.Duration(min(s.fixed/cheap, sliceShare*s.Target.Seconds()) * float64(time.Second))
+}

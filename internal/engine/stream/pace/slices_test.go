@@ -1,0 +1,38 @@
+package pace
+
+import (
+	"math/rand/v2"
+	"testing"
+	"time"
+)
+
+func TestSizeOfSlices(t *testing.T) {
+	const recordBytes = 100
+	for name, c := range map[string]struct {
+		fixed, record float64 // in seconds
+		behind        bool
+		least, most   int64 // records in the mean slice
+	}{
+		"a slow function":                   {0, 0.004, false, 8, 11},
+		"a slow function behind a backlog":  {0, 0.02, true, 8, 14},
+		"a record takes longer than slices": {0, 5, true, 1, 1},
+		"a program that starts slowly":      {0.5, 1e-4, true, 10_000, 25_000},
+		"a fast function":                   {0.001, 1e-7, true, maxBytes / recordBytes, maxBytes / recordBytes},
+	} {
+		s, random, sum := Slices{Target: 200 * time.Millisecond}, rand.New(rand.NewPCG(1, 2)), int64(0)
+		if got := s.Size(c.behind); got != 1 {
+			t.Errorf("%s: the first slice has %d bytes", name, got)
+		}
+		s.Learn(recordBytes, 10*time.Second) // a model is loaded
+		for i := range 220 {
+			records := max(s.Size(c.behind)/recordBytes, 1)
+			s.Learn(records*recordBytes, seconds((c.fixed+c.record*float64(records))*(0.9+0.2*random.Float64())))
+			if i >= 20 {
+				sum += records
+			}
+		}
+		if mean := sum / 200; mean < c.least || mean > c.most {
+			t.Errorf("%s: a slice has %d records, want %d to %d", name, mean, c.least, c.most)
+		}
+	}
+}

@@ -1,0 +1,217 @@
+package pace
+
+import (
+	"math"
+	"time"
+)
+
+const (
+	// utilization is the share of their time that slots should work. The rest absorbs bursts.
+	utilization = 0.7
+	// clearWithin is the time in which a backlog should be gone.
+	clearWithin = 4 * time.Second
+	// worthSending is the least cost of a byte, in seconds, for which other slots are used: 50 ms per MB.
+	worthSending = 50e-9
+	// arrivalWindow is roughly the time over which the arrival rate is averaged.
+	arrivalWindow = 500 * time.Millisecond
+	// leastGain is how many times faster a stream must get to keep more slots.
+	leastGain = 1.1
+	// leastStep is the smallest ratio of slots whose gain stands out from noise.
+	leastStep = 1.25
+	// shrinkAfter is how long slots must be spare before they are given up.
+	shrinkAfter = 30 * time.Second
+	// firstPause is the time without growth after slots have gained nothing. It doubles up to longestPause.
+	firstPause   = 30 * time.Second
+	longestPause = 4 * time.Minute
+	// saturated is the share of the time from which the executors count as always busy.
+	saturated = 0.75
+)
+
+// Limit is the part that limits a stream's speed.
+type Limit int
+
+// The limits. Source means that the stream keeps up.
+const (
+	Source Limit = iota
+	Steps
+	Keeper
+	Sink
+)
+
+// Work is what a stream did in some time.
+type Work struct {
+	Elapsed time.Duration
+	// Slices and Bytes count the answered input.
+	Slices, Bytes int64
+	// Steps is the executors' time for it, per slot and added up. Keeper is the time for the state, and Sink for commits.
+	Steps, Keeper, Sink time.Duration
+}
+
+func (w *Work) add(more Work) {
+	w.Elapsed, w.Slices, w.Bytes = w.Elapsed+more.Elapsed, w.Slices+more.Slices, w.Bytes+more.Bytes
+	w.Steps, w.Keeper, w.Sink = w.Steps+more.Steps, w.Keeper+more.Keeper, w.Sink+more.Sink
+}
+
+// Sample describes a stream since the previous sample.
+type Sample struct {
+	Work
+	// Slots run the steps now, with the keeper's.
+	Slots int
+	// Arrived is the bytes that reached the source meanwhile, and Backlog the bytes that wait now.
+	Arrived, Backlog int64
+	// Behind means that a record has waited for longer than the latency target.
+	Behind bool
+	// Cost is the steps' seconds per byte.
+	Cost float64
+}
+
+// Slots decides how many slots a stream wants. It at most doubles them in one step, and undoes a step that gains
+// nothing, as when a called service is the limit. Only Most needs to be set.
+type Slots struct {
+	// Most limits the slots.
+	Most int
+
+	wanted int
+	limit  Limit
+	rate   float64 // arriving bytes a second
+
+	slots    int  // of the last sample
+	measured Work // with these slots
+	trial    *trial
+
+	pause, paused time.Duration // the length of the last pause, and its rest
+	spare         time.Duration // for how long fewer slots would have been enough
+	peak          int           // the most slots needed in that time
+}
+
+// trial holds the state before a step whose gain is not known yet.
+type trial struct {
+	slots int
+	speed float64
+}
+
+// Wanted returns the slots that the stream wants, with the keeper's.
+func (c *Slots) Wanted() int { return max(c.wanted, 1) }
+
+// Limit returns the part that limits the stream's speed.
+func (c *Slots) Limit() Limit { return c.limit }
+
+// Futile reports whether more slots were tried lately, and gained nothing.
+func (c *Slots) Futile() bool { return c.paused > 0 }
+
+// Learn takes a sample into account.
+func (c *Slots) Learn(s Sample) {
+	if s.Elapsed <= 0 {
+		return
+	}
+	elapsed := s.Elapsed.Seconds()
+	c.rate += (1 - math.Exp(-elapsed/arrivalWindow.Seconds())) * (float64(s.Arrived)/elapsed - c.rate)
+	c.paused = max(c.paused-s.Elapsed, 0)
+	if c.measured.add(s.Work); s.Slots != c.slots {
+		c.slots, c.measured = s.Slots, Work{}
+	}
+	if !s.Behind {
+		c.limit = Source
+	} else if c.limit == Source || c.roughlyMeasured() {
+		c.limit = c.busiest()
+	}
+	needed := c.needed(s)
+	if c.roughlyMeasured() {
+		c.judge(c.speed(s.Behind))
+		c.grow(needed, c.speed(s.Behind))
+	}
+	c.shrink(needed, s)
+	if c.wellMeasured() {
+		c.measured = Work{}
+	}
+}
+
+// roughlyMeasured reports whether the speed is known well enough to see a clear gain.
+func (c *Slots) roughlyMeasured() bool {
+	return c.measured.Elapsed >= 300*time.Millisecond && c.measured.Slices >= 2*int64(c.slots)
+}
+
+// wellMeasured reports whether it is known well enough to see that there is none.
+func (c *Slots) wellMeasured() bool {
+	return c.measured.Elapsed >= 3*time.Second && c.measured.Slices >= 8*int64(c.slots)
+}
+
+// needed returns the slots for the arriving records and the backlog, if each slot adds the same speed.
+func (c *Slots) needed(s Sample) int {
+	if s.Cost < worthSending {
+		return 1
+	}
+	speed := c.rate / utilization
+	if s.Behind {
+		speed += float64(s.Backlog) / clearWithin.Seconds()
+	}
+	return int(max(min(math.Ceil(speed*s.Cost), float64(c.Most)), 1))
+}
+
+// working returns the seconds that the average slot spent in the steps.
+func (c *Slots) working() float64 { return c.measured.Steps.Seconds() / float64(c.slots) }
+
+// busiest returns the part that a backlog waits for. Commits are larger when they are rarer, so a sink that is
+// always busy is only the limit if the executors wait.
+func (c *Slots) busiest() Limit {
+	m := c.measured
+	switch {
+	case c.working() >= min(saturated*m.Elapsed.Seconds(), max(m.Keeper, m.Sink).Seconds()):
+		return Steps
+	case m.Sink > m.Keeper:
+		return Sink
+	}
+	return Keeper
+}
+
+// speed returns the bytes a second that the slots can carry. The steps' own time is more exact than the elapsed
+// time, which includes unfinished slices and waits for input.
+func (c *Slots) speed(behind bool) float64 {
+	if behind && c.limit != Steps {
+		return float64(c.measured.Bytes) / c.measured.Elapsed.Seconds()
+	}
+	return float64(c.measured.Bytes) / max(c.working(), 1e-9)
+}
+
+// judge ends the trial once its gain is known.
+func (c *Slots) judge(speed float64) {
+	if c.trial == nil {
+		return
+	}
+	step, gain := float64(c.slots)/float64(c.trial.slots), speed/c.trial.speed
+	switch {
+	case step <= 1: // the new slots have not come yet, and the baseline must stay fresh
+		c.trial = &trial{c.slots, speed}
+	case step < leastStep:
+	case gain >= (1+step)/2, gain >= leastGain && c.wellMeasured():
+		c.trial, c.pause = nil, 0
+	case c.limit == Source: // the slots may be why the stream keeps up
+		c.trial = nil
+	case c.wellMeasured():
+		c.pause = min(max(2*c.pause, firstPause), longestPause)
+		c.wanted, c.paused, c.trial = c.trial.slots, c.pause, nil
+	}
+}
+
+// grow asks for up to twice the slots that have proved their worth.
+func (c *Slots) grow(needed int, speed float64) {
+	if needed <= c.Wanted() || c.Futile() {
+		return
+	}
+	if c.trial == nil {
+		c.trial = &trial{c.slots, speed}
+	}
+	c.wanted = max(c.wanted, min(needed, 2*c.trial.slots))
+}
+
+// shrink gives up the slots that have been spare for shrinkAfter.
+func (c *Slots) shrink(needed int, s Sample) {
+	if s.Behind || needed >= c.Wanted() {
+		c.spare, c.peak = 0, 0
+		return
+	}
+	if c.spare, c.peak = c.spare+s.Elapsed, max(c.peak, needed); c.spare >= shrinkAfter {
+		c.wanted, c.trial = c.peak, nil
+		c.spare, c.peak = 0, 0
+	}
+}

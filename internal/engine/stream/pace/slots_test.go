@@ -1,0 +1,87 @@
+package pace
+
+import (
+	"cmp"
+	"slices"
+	"testing"
+	"time"
+)
+
+// plant is a stream in virtual time. A record has 100 bytes, and takes a slot 20 ms.
+type plant struct {
+	Slots
+	rate, backlog float64 // in records
+	cluster       int     // the slots that exist
+	service       float64 // the most records a second that a called service answers; 0 for any
+	sink          float64 // the same for the sink
+}
+
+// play returns the successive numbers of slots wanted.
+func (p *plant) play(length time.Duration) (wanted []int) {
+	const tick = 100 * time.Millisecond
+	p.Most = cmp.Or(p.Most, 1000)
+	for range length / tick {
+		slots, sink := min(p.Wanted(), cmp.Or(p.cluster, 1000)), cmp.Or(p.sink, 1e9)
+		each := max(0.02, float64(slots)/cmp.Or(p.service, 1e9))
+		came, speed := p.rate*tick.Seconds(), min(float64(slots)/each, sink)
+		done := min(p.backlog+came, speed*tick.Seconds())
+		p.backlog += came - done
+		p.Learn(Sample{
+			Work:  Work{Elapsed: tick, Slices: int64(done / 2), Bytes: int64(done * 100), Steps: seconds(done * each), Sink: seconds(done / sink)},
+			Slots: slots, Arrived: int64(came * 100), Backlog: int64(p.backlog * 100), Behind: p.backlog/speed > 0.2, Cost: each / 100,
+		})
+		wanted = append(wanted, p.Wanted())
+	}
+	return slices.Compact(wanted)
+}
+
+func TestSlotsFollowTheRate(t *testing.T) {
+	var p plant
+	for _, c := range []struct {
+		rate   float64
+		length time.Duration
+		want   []int
+	}{
+		{30, time.Minute, []int{1}},
+		{90, 3 * time.Second, []int{2, 3}},
+		{90, time.Minute, []int{3}},
+		{30, 29 * time.Second, []int{3}},
+		{90, 5 * time.Second, []int{3}},
+		{0, 61 * time.Second, []int{3, 2, 1}},
+	} {
+		p.rate = c.rate
+		if got := p.play(c.length); !slices.Equal(got, c.want) || p.backlog > 1e-6 || p.Limit() != Source {
+			t.Errorf("%v records/s for %v: the slots were %v, want %v; %v records wait", c.rate, c.length, got, c.want, p.backlog)
+		}
+	}
+}
+
+func TestSlotsStopGrowingAtTheLimit(t *testing.T) {
+	for name, c := range map[string]struct {
+		plant plant
+		want  []int
+		limit Limit
+	}{
+		"the job's own limit": {plant{Slots: Slots{Most: 6}}, []int{1, 2, 4, 6}, Steps},
+		"a small cluster":     {plant{cluster: 4}, []int{1, 2, 4, 8}, Steps},
+		"a called service":    {plant{service: 200}, []int{1, 2, 4, 8, 4, 8, 4}, Steps},
+		"the sink":            {plant{sink: 130}, []int{1, 2, 4, 8, 4, 8, 4}, Sink},
+	} {
+		p := c.plant
+		p.backlog = 1e6
+		if got := p.play(90 * time.Second); !slices.Equal(got, c.want) || p.Limit() != c.limit {
+			t.Errorf("%s: the slots were %v with limit %d, want %v with %d", name, got, p.Limit(), c.want, c.limit)
+		}
+	}
+}
+
+func TestCheapStepsStayOnTheKeeper(t *testing.T) {
+	c := Slots{Most: 8}
+	for range 10 {
+		work := Work{Elapsed: time.Second, Slices: 10, Bytes: 1e7, Steps: 100 * time.Millisecond, Keeper: 800 * time.Millisecond}
+		c.Learn(Sample{Work: work, Slots: 1, Backlog: 1e12, Behind: true, Cost: 10e-9})
+	}
+	if c.Wanted() != 1 || c.Limit() != Keeper {
+		t.Errorf("it wants %d slots, with limit %d", c.Wanted(), c.Limit())
+	}
+}

@@ -1,4 +1,4 @@
-// Package clock computes a stream's watermark from the records' times, or from the wall clock if the
+// Package clock computes a stream's watermark from the records' times, and from the time that passes while the
 // source says that nothing is new. Package stream decides which windows close, and what happens to late
 // records. The current time is an argument.
 package clock
@@ -34,14 +34,17 @@ type Clock struct {
 	Highs map[string]Micros
 	// Mark is the watermark: no records are expected before it. It never falls.
 	Mark Micros
+	// Newest is the highest time of any record, and Lag is that record's age when it was processed.
+	Newest, Lag Micros
 
 	heard   Micros // see Update
+	moved   bool   // Newest was seen since the last Update
 	anyIdle bool
 }
 
 // New returns a clock that knows no fragment.
 func New(late, idle time.Duration) *Clock {
-	return &Clock{Late: late, Idle: idle, Highs: map[string]Micros{}, Mark: Never}
+	return &Clock{Late: late, Idle: idle, Highs: map[string]Micros{}, Mark: Never, Newest: Never}
 }
 
 // See notes the highest time among records of a fragment; Never if none has one.
@@ -49,13 +52,22 @@ func (c *Clock) See(fragment string, high Micros) {
 	if known, ok := c.Highs[fragment]; !ok || high > known {
 		c.Highs[fragment] = high
 	}
+	if high != Never && high >= c.Newest {
+		c.Newest, c.moved = high, true
+	}
 }
 
 // Update takes what the source knew when it was last heard from. Quiet has each fragment with the time
 // since which it has had nothing to read, or zero. The time after heard never counts as idle, because
-// records may wait behind a source that is silent.
+// records may wait behind a source that is silent. Quiet is nil if the input has ended.
 func (c *Clock) Update(quiet map[string]time.Time, heard time.Time) {
 	c.heard, c.anyIdle = At(heard), false
+	if quiet == nil {
+		c.Lag = 0
+	} else if c.moved {
+		c.Lag = max(c.heard-c.Newest, 0)
+	}
+	c.moved = false
 	maps.DeleteFunc(c.Highs, func(fragment string, _ Micros) bool {
 		_, known := quiet[fragment]
 		return !known
@@ -71,11 +83,12 @@ func (c *Clock) Update(quiet map[string]time.Time, heard time.Time) {
 }
 
 // Watermark returns the watermark: the time of the slowest fragment. An idle fragment is at the time
-// when the source was last heard from. If all are idle, Mark stays, because older records may still come.
+// when the source was last heard from. If all are idle, time goes on from the newest record, so that a pause
+// in old data doesn't close its windows. Mark then stays, because older records may still come.
 func (c *Clock) Watermark() (mark Micros, idle bool) {
 	slowest, low := c.Holds()
 	if slowest == "" {
-		return max(c.Mark, c.heard.Add(-c.Late)), true
+		return max(c.Mark, (c.heard - c.Lag).Add(-c.Late)), true
 	}
 	if c.anyIdle {
 		low = min(low, c.heard)

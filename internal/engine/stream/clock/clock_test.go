@@ -34,10 +34,27 @@ func TestTheSlowestFragmentHoldsTheMark(t *testing.T) {
 	mark(98*second, "b") // the mark never falls
 
 	quiet["a"], quiet["b"], heard = heard, heard, time.Unix(1020, 0)
-	mark(1018*second, "")
+	mark(118*second, "") // 20 s have passed since the newest record
 	quiet["a"] = time.Time{}
 	c.See("a", 101*second) // the wall clock has not moved the mark
 	mark(99*second, "a")
 	c.See("a", 1050*second) // b may have got records since the source was heard from
 	mark(1018*second, "a")
+}
+
+func TestIdleTimeCountsFromTheNewestRecord(t *testing.T) {
+	read := time.Unix(1000, 0)
+	for record, want := range map[Micros]Micros{1: 9, 1000: 1008, 1005: 1008} {
+		c := New(time.Second, 5*time.Second)
+		c.See("a", record*second)
+		c.Update(map[string]time.Time{"a": read}, read)
+		c.Update(map[string]time.Time{"a": read}, read.Add(9*time.Second))
+		if got, _ := c.Watermark(); got != want*second {
+			t.Errorf("9 s after a record of second %d, the mark is %d, want second %d", record, got, want)
+		}
+		c.Update(nil, read)
+		if got, _ := c.Watermark(); got != 999*second {
+			t.Errorf("at the end of the input, the mark is %d, want the wall clock's", got)
+		}
+	}
 }

@@ -1,0 +1,149 @@
+package queue
+
+import (
+	"slices"
+	"time"
+)
+
+// MaxOpen is how many slices a remote executor may have: one runs while the next is on its way. The
+// keeper's own executors have one.
+const MaxOpen = 2
+
+// ExecutorID identifies an executor in one queue. It is never 0.
+type ExecutorID uint64
+
+type executor[T any] struct {
+	id   ExecutorID
+	own  bool        // it runs on the keeper's slot
+	left bool        // it gets no more slices
+	open []*Entry[T] // it owes their answers, even if another executor was faster
+}
+
+// run is a slice at one executor.
+type run struct {
+	by  ExecutorID
+	own bool
+	due time.Time // when it becomes a straggler
+}
+
+// Join adds an executor. Own means that it runs on the keeper's slot.
+func (q *Queue[T]) Join(own bool) ExecutorID {
+	q.joined++
+	q.executors = append(q.executors, &executor[T]{id: q.joined, own: own})
+	return q.joined
+}
+
+// Slots returns the number of slots that take slices, with the keeper's.
+func (q *Queue[T]) Slots() int {
+	n := 1
+	for _, x := range q.executors {
+		if !x.own && !x.left {
+			n++
+		}
+	}
+	return n
+}
+
+// Drained reports whether the queue is empty, and nothing runs on the keeper's slot.
+func (q *Queue[T]) Drained() bool {
+	return len(q.entries) == 0 && !slices.ContainsFunc(q.executors, func(x *executor[T]) bool { return x.own && len(x.open) > 0 })
+}
+
+// Leave gives an executor no more slices. Each of its open slices still needs an Answer or a Return.
+func (q *Queue[T]) Leave(id ExecutorID) {
+	q.update(id, func(x *executor[T]) { x.left = true })
+}
+
+// Return takes a slice back from an executor. Unless it has an answer, it runs again.
+func (q *Queue[T]) Return(id ExecutorID, name Name) {
+	q.update(id, func(x *executor[T]) {
+		if i := slices.IndexFunc(x.open, func(e *Entry[T]) bool { return e.Name == name }); i >= 0 {
+			x.open[i].runs = slices.DeleteFunc(x.open[i].runs, func(r run) bool { return r.by == id })
+			x.open = slices.Delete(x.open, i, i+1)
+		}
+	})
+}
+
+// update changes an executor, and forgets it once it has left and owes nothing.
+func (q *Queue[T]) update(id ExecutorID, change func(*executor[T])) {
+	i := slices.IndexFunc(q.executors, func(x *executor[T]) bool { return x.id == id })
+	if i < 0 {
+		return
+	}
+	x := q.executors[i]
+	if change(x); x.left && len(x.open) == 0 {
+		q.executors = slices.Delete(q.executors, i, i+1)
+	}
+}
+
+// Assignment orders an executor to run a slice.
+type Assignment[T any] struct {
+	To    ExecutorID
+	Slice *Entry[T]
+}
+
+// Assign gives executors the slices that need a run, oldest first.
+func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
+	for _, e := range q.entries {
+		if e.done || slices.ContainsFunc(e.runs, func(r run) bool { return !q.straggles(r, now) }) {
+			continue
+		}
+		x := q.choose(e, now)
+		if x == nil {
+			continue
+		}
+		x.open = append(x.open, e)
+		due := now
+		for _, open := range x.open {
+			due = due.Add(2 * open.expected)
+		}
+		e.runs = append(e.runs, run{by: x.id, own: x.own, due: due})
+		orders = append(orders, Assignment[T]{To: x.id, Slice: e})
+	}
+	return orders
+}
+
+func (q *Queue[T]) straggles(r run, now time.Time) bool { return q.Speculate && !now.Before(r.due) }
+
+// choose returns the executor with the fewest open slices that may run a slice, or nil.
+func (q *Queue[T]) choose(e *Entry[T], now time.Time) (best *executor[T]) {
+	for _, x := range q.executors {
+		better := best == nil || len(x.open) < len(best.open)
+		if better && q.accepts(x, now) && x.mayRepeat(e) {
+			best = x
+		}
+	}
+	return best
+}
+
+// accepts reports whether an executor has room, and no straggler.
+func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
+	switch {
+	case x.left, len(x.open) >= MaxOpen:
+		return false
+	case len(x.open) == 0:
+		return true
+	}
+	return !x.own && !slices.ContainsFunc(x.open[0].runs, func(r run) bool { return r.by == x.id && q.straggles(r, now) })
+}
+
+// mayRepeat limits a slice to two runs at once. Both may be on a frozen worker, so the keeper's slot may
+// add a third.
+func (x *executor[T]) mayRepeat(e *Entry[T]) bool {
+	return len(e.runs) < 2 || x.own && !slices.ContainsFunc(e.runs, func(r run) bool { return r.own })
+}
+
+// Due returns the next time after now at which a slice becomes a straggler; zero if there is none.
+func (q *Queue[T]) Due(now time.Time) (next time.Time) {
+	if !q.Speculate {
+		return next
+	}
+	for _, e := range q.entries {
+		for _, r := range e.runs {
+			if r.due.After(now) && (next.IsZero() || r.due.Before(next)) {
+				next = r.due
+			}
+		}
+	}
+	return next
+}

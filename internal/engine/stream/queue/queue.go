@@ -1,0 +1,124 @@
+// Package queue holds a stream's slices from their cutting until their answers are applied. It decides
+// which executor runs a slice, which answer counts, and the order of answers and of closes of windows.
+// Package stream decides when to cut and to close. The current time is an argument.
+package queue
+
+import (
+	"iter"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+)
+
+// The queue takes no more slices once it holds MaxBytes or MaxEntries.
+const (
+	MaxBytes   = 64 << 20
+	MaxEntries = 4096
+)
+
+// Name identifies a slice among those of all keepers.
+type Name struct {
+	// Keeper is the keeper's random ID.
+	Keeper string
+	// Number counts the keeper's entries from 1.
+	Number uint64
+}
+
+// Entry is a slice, or a close of windows.
+type Entry[T any] struct {
+	Name Name
+	// Close means that the entry closes the windows that start before Bound. In a slice, the rows of
+	// those windows are late.
+	Close bool
+	Bound clock.Micros
+	// Value belongs to the caller.
+	Value T
+
+	done     bool          // it needs no answer, or has one
+	bytes    int64         // of the input and the answer
+	expected time.Duration // for one run
+	runs     []run         // without an answer yet
+}
+
+// Queue holds entries in the order in which they were added.
+type Queue[T any] struct {
+	// Speculate means that a slice also runs again when it takes twice its expected time.
+	Speculate bool
+
+	last      Name
+	bound     clock.Micros
+	entries   []*Entry[T]
+	bytes     int64
+	executors []*executor[T] // in the order of joining
+	joined    ExecutorID
+}
+
+// New returns the empty queue of the keeper with a random ID.
+func New[T any](keeper string) *Queue[T] {
+	return &Queue[T]{last: Name{Keeper: keeper}, bound: clock.Never}
+}
+
+// Len returns the number of entries.
+func (q *Queue[T]) Len() int { return len(q.entries) }
+
+// All returns the entries, oldest first.
+func (q *Queue[T]) All() iter.Seq[*Entry[T]] { return slices.Values(q.entries) }
+
+// Bound returns the bound of the last close, or clock.Never.
+func (q *Queue[T]) Bound() clock.Micros { return q.bound }
+
+// Room reports whether another slice fits, and could go to an executor. Call Assign first.
+func (q *Queue[T]) Room(now time.Time) bool {
+	return q.bytes < MaxBytes && len(q.entries) < MaxEntries && q.choose(&Entry[T]{}, now) != nil
+}
+
+// Cut adds a slice of some bytes, which is expected to run for some time.
+func (q *Queue[T]) Cut(value T, bytes int64, expected time.Duration) *Entry[T] {
+	return q.add(&Entry[T]{Value: value, bytes: bytes, expected: expected})
+}
+
+// Close adds a close of the windows that start before a bound. The slices before it still count.
+func (q *Queue[T]) Close(value T, bound clock.Micros) {
+	q.bound = max(q.bound, bound)
+	q.add(&Entry[T]{Value: value, Close: true, done: true})
+}
+
+func (q *Queue[T]) add(e *Entry[T]) *Entry[T] {
+	q.last.Number++
+	e.Name, e.Bound = q.last, q.bound
+	q.entries, q.bytes = append(q.entries, e), q.bytes+e.bytes
+	return e
+}
+
+// Answer notes an executor's answer of some bytes. It returns the slice if this is its first answer.
+// Otherwise it returns nil, and the caller drops the answer.
+func (q *Queue[T]) Answer(from ExecutorID, name Name, bytes int64) *Entry[T] {
+	q.Return(from, name)
+	i := slices.IndexFunc(q.entries, func(e *Entry[T]) bool { return e.Name == name })
+	if i < 0 || q.entries[i].done {
+		return nil
+	}
+	e := q.entries[i]
+	e.done, e.bytes, q.bytes = true, e.bytes+bytes, q.bytes+bytes
+	return e
+}
+
+// Ready returns how many of the oldest entries can be applied.
+func (q *Queue[T]) Ready() (n int) {
+	for n < len(q.entries) && q.entries[n].done {
+		n++
+	}
+	return n
+}
+
+// Pop removes the oldest entry, for the caller to apply. It returns nil if that has no answer yet.
+func (q *Queue[T]) Pop() *Entry[T] {
+	if len(q.entries) == 0 || !q.entries[0].done {
+		return nil
+	}
+	e := q.entries[0]
+	q.entries[0] = nil
+	q.entries, q.bytes = q.entries[1:], q.bytes-e.bytes
+	return e
+}

@@ -131,6 +131,7 @@ var mayImport = map[string][]string{
 	"internal/engine/processor": {"internal/needs", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
+	"internal/relay":       {"api"},
 	"internal/joblog":      {"internal/store", "api"},
 	"internal/store":       {"internal/bucket", "internal/location", "api"},
 	"internal/bucket":      {"internal/location"},
@@ -153,7 +154,7 @@ var mayImport = map[string][]string{
 }
 
 var (
-	base      = []string{"internal/store", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
+	base      = []string{"internal/store", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
 	testTools = []string{"internal/tests", "scripts"}

@@ -36,7 +36,7 @@ type Coordinator struct {
 	ended       chan struct{} // closed when the owner has stopped
 	work        gate
 	admit       *admission.Gate
-	results     *admission.Budget // memory for results in transit
+	results     *admission.Budget // memory for results and relayed records in transit
 	queuedCalls *admission.Budget // calls that wait for the owner
 	claimed     atomic.Int64      // bytes of submissions that are not yet in the log
 
@@ -108,6 +108,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	pb.RegisterFleetServiceServer(services, &fleetService{c: c})
 	pb.RegisterInspectServiceServer(services, &inspectService{c: c})
 	pb.RegisterWorkerServiceServer(services, c.WorkerService())
+	pb.RegisterRelayServiceServer(services, &relayService{c: c})
 	services.RegisterService(&flight.Desc, &flightService{c: c})
 	remote.Register(services, c.config.Store, c.permitObject)
 	healthpb.RegisterHealthServer(services, c.health)

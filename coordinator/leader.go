@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/internal/connlimit"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/relay"
 )
 
 // leader is the state of one term. Any goroutine may use the first group of fields, and the
@@ -35,6 +36,7 @@ type leader struct {
 	fence      plan.Fence // the log and the term, without a lease
 	logName    gossip.LogName
 	uptime     atomic.Pointer[uptime]
+	relayed    relay.Pairs
 
 	ledger *ledger.Ledger
 	now    plan.Time // the ledger's time

@@ -33,8 +33,13 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 
 // permitLease runs leaseCovers in the owner.
 func (l *leader) permitLease(ctx context.Context, lease *pb.LeaseProof, op remote.Op, object string) error {
+	return l.authorize(ctx, func() error { return l.leaseCovers(lease, op, object) })
+}
+
+// authorize runs a check of a worker's call in the owner.
+func (l *leader) authorize(ctx context.Context, check func() error) error {
 	answer := make(chan error, 1)
-	if err := l.post(ctx, func() { answer <- l.leaseCovers(lease, op, object) }); err != nil {
+	if err := l.post(ctx, func() { answer <- check() }); err != nil {
 		return clientError(err)
 	}
 	select { // not ask, which would wait for the log

@@ -18,6 +18,7 @@ var roles = table(
 	service{pb.FleetService_ServiceDesc, []identity.Role{identity.Operator}},
 	service{pb.WorkerService_ServiceDesc, []identity.Role{identity.Worker}},
 	service{pb.StoreService_ServiceDesc, []identity.Role{identity.Worker}},
+	service{pb.RelayService_ServiceDesc, []identity.Role{identity.Worker}},
 	service{pb.IdentityService_ServiceDesc, []identity.Role{identity.Newcomer, identity.Client, identity.Operator, identity.Worker}},
 	service{flight.Desc, users},
 	service{healthpb.Health_ServiceDesc, all},

@@ -82,3 +82,12 @@ func (l *Ledger) Failing(id plan.JobID) *pb.Lease {
 	}
 	return nil
 }
+
+// StreamLease returns the job and the kind of a lease, if the worker holds it as a stream's keeper or executor.
+func (l *Ledger) StreamLease(worker plan.WorkerID, fence plan.Fence) (job plan.JobID, kind plan.Kind, held bool) {
+	x := l.leases[fence]
+	if x == nil || x.worker != l.fleet.Get(worker) || !x.task.work.isSerial() {
+		return 0, 0, false
+	}
+	return x.task.work.job.ID, x.kind, true
+}

@@ -30,7 +30,7 @@ type access struct {
 	distant atomic.Bool // the coordinator is on another machine, or its store is a bucket
 
 	// The agent's mutex guards these.
-	conn       Conn                   // for remote; separate from the session's, so that renewals never wait
+	conn       Conn                   // for remote and the relay; separate from the session's, so that renewals never wait
 	opened     map[string]store.Store // by address
 	probe      string                 // the current coordinator's probe
 	stopSearch context.CancelFunc     // ends the retries of findStore

@@ -9,6 +9,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"math/rand/v2"
 	"sync"
@@ -76,6 +77,8 @@ type running struct {
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	after  []*ended // cleanups that the attempt waits for
+
+	executors chan io.ReadWriteCloser // to a stream's keeper, from this worker; made by keeperOf
 }
 
 // New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing

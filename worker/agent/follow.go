@@ -3,6 +3,7 @@ package agent
 import (
 	"cmp"
 	"context"
+	"io"
 	"os"
 	"path/filepath"
 	"time"
@@ -50,6 +51,8 @@ func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
 		},
 		Source: func() (sources.Source, error) { return a.input(job.GetSpec()) },
 		Sink:   func() (streaming.Sink, error) { return a.results(job) },
+		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.acceptExecutor(ctx, job.GetJob()) },
+		Dial:   func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialKeeper(ctx, job.GetJob()) },
 	})
 }
 

@@ -10,6 +10,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io"
 	"sync"
 	"time"
 
@@ -57,6 +58,10 @@ type Deps struct {
 	Source func() (sources.Source, error)
 	// Sink opens the destination of the results.
 	Sink func() (streaming.Sink, error)
+	// Accept waits for the connection of the keeper's next executor; it may be nil.
+	Accept func(context.Context) (io.ReadWriteCloser, error)
+	// Dial waits for an executor's connection to its keeper.
+	Dial func(context.Context) (io.ReadWriteCloser, error)
 	// Every is the length of a lease; 0 means checkpointEvery.
 	Every time.Duration
 	// Stop is closed to end the job early; it may be nil.

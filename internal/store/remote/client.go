@@ -105,7 +105,7 @@ func send(ctx context.Context, client pb.StoreServiceClient, name string, conten
 	if err != nil {
 		return err
 	}
-	message, chunk := &pb.CreateObjectRequest{Name: name, Lease: leaseOf(ctx)}, make([]byte, chunkBytes)
+	message, chunk := &pb.CreateObjectRequest{Name: name, Lease: LeaseOf(ctx)}, make([]byte, chunkBytes)
 	for {
 		n, err := api.ReadChunk(content, chunk)
 		last := err == io.EOF
@@ -182,7 +182,7 @@ func (r *reader) fill() error {
 
 func (r *reader) receive(client pb.StoreServiceClient) (err error) {
 	if r.stream == nil {
-		request := &pb.ReadObjectRequest{Name: r.name, Offset: r.offset, Lease: leaseOf(r.ctx)}
+		request := &pb.ReadObjectRequest{Name: r.name, Offset: r.offset, Lease: LeaseOf(r.ctx)}
 		if r.left > 0 {
 			request.Length = proto.Int64(r.left)
 		}
@@ -212,7 +212,7 @@ func (c *Client) List(context.Context, string, string) iter.Seq2[store.Object, e
 // Delete implements Store.
 func (c *Client) Delete(ctx context.Context, name string) error {
 	return storeError("delete", name, c.retry(ctx, func(client pb.StoreServiceClient) error {
-		_, err := client.DeleteObject(ctx, &pb.DeleteObjectRequest{Name: name, Lease: leaseOf(ctx)}, grpc.WaitForReady(true))
+		_, err := client.DeleteObject(ctx, &pb.DeleteObjectRequest{Name: name, Lease: LeaseOf(ctx)}, grpc.WaitForReady(true))
 		return err
 	}))
 }

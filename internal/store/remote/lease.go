@@ -14,7 +14,8 @@ func WithLease(ctx context.Context, lease *pb.LeaseProof) context.Context {
 	return context.WithValue(ctx, leaseKey{}, lease)
 }
 
-func leaseOf(ctx context.Context) *pb.LeaseProof {
+// LeaseOf returns the lease that WithLease has put into a context, or nil.
+func LeaseOf(ctx context.Context) *pb.LeaseProof {
 	lease, _ := ctx.Value(leaseKey{}).(*pb.LeaseProof)
 	return lease
 }

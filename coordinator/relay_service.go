@@ -1,0 +1,82 @@
+package coordinator
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/relay"
+)
+
+const (
+	// pairBytes is the memory of an executor's call and of its keeper's.
+	pairBytes = 2 * (streamWindow + relay.CallBytes)
+	// relayCheckEvery is how long an executor can get records after its lease has ended.
+	relayCheckEvery = 5 * time.Second
+)
+
+// relayService connects the keepers of streams with their executors. Their bytes bypass the owner.
+type relayService struct {
+	pb.UnimplementedRelayServiceServer
+	c *Coordinator
+}
+
+// Relay serves a call until the term ends, at the latest.
+func (s *relayService) Relay(stream pb.RelayService_RelayServer) error {
+	ctx, end := context.WithCancelCause(stream.Context())
+	defer end(nil)
+	l, err := s.c.leading(ctx)
+	if err != nil {
+		return err
+	}
+	defer context.AfterFunc(l.ctx, func() { end(context.Cause(l.ctx)) })()
+	first, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	lease := first.GetProof()
+	if !s.c.sealer(ctx, lease.GetWorker()).valid(lease) {
+		return api.Errorf(api.Forbidden, "the relay needs a lease with a valid seal; all coordinators must have the same --lease-key-file")
+	}
+	if err := l.permitRelay(ctx, lease); err != nil {
+		return err
+	}
+	// The executor pays for both calls, so that waiting executors can't lock their keeper out.
+	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_EXECUTE {
+		payer := fmt.Sprint("stream ", lease.GetRange().GetJob())
+		if err := s.c.results.Take(ctx, payer, pairBytes); err != nil {
+			return clientError(err)
+		}
+		defer s.c.results.Give(payer, pairBytes)
+		s.c.work.run(func() { end(l.awaitLeaseEnd(ctx, lease)) })
+	}
+	return clientError(l.relayed.Serve(ctx, lease, stream))
+}
+
+// permitRelay returns an error unless a worker holds a stream's lease now.
+func (l *leader) permitRelay(ctx context.Context, lease *pb.LeaseProof) error {
+	return l.authorize(ctx, func() error {
+		job, kind, held := l.ledger.StreamLease(plan.WorkerID(lease.GetWorker()), plan.FenceOf(lease.GetFence()))
+		if !held || uint64(job) != lease.GetRange().GetJob() || kind != lease.GetKind() {
+			return api.Errorf(api.NotFound, "the lease has ended, or is not a stream's")
+		}
+		return nil
+	})
+}
+
+// awaitLeaseEnd returns an error when an executor's lease or ctx has ended.
+func (l *leader) awaitLeaseEnd(ctx context.Context, lease *pb.LeaseProof) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-time.After(relayCheckEvery):
+		}
+		if err := l.permitRelay(ctx, lease); err != nil {
+			return err
+		}
+	}
+}

@@ -1,0 +1,132 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/relay"
+	"github.com/millrace/millrace/internal/store/remote"
+)
+
+const (
+	// keeperPause is the time between two searches for a keeper's next lease.
+	keeperPause = 10 * time.Millisecond
+	// relayPause is the time before a failed call of the relay is repeated.
+	relayPause = 200 * time.Millisecond
+)
+
+// acceptExecutor waits for the next executor of a stream that this worker keeps. It fails only when ctx ends.
+// A keeper without a lease gets no executors, because the stream may have moved.
+func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
+	for ctx.Err() == nil {
+		if keeper := a.keeperOf(job); keeper == nil {
+			pause(ctx, keeperPause)
+		} else if conn := a.acceptDuring(ctx, keeper); conn != nil {
+			return conn, nil
+		}
+	}
+	return nil, context.Cause(ctx)
+}
+
+// acceptDuring waits for an executor on this or another worker. It returns nil when the lease or ctx ends.
+func (a *Agent) acceptDuring(ctx context.Context, keeper *running) (conn io.ReadWriteCloser) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	relayed := make(chan io.ReadWriteCloser)
+	go func() {
+		for a.access != nil && ctx.Err() == nil {
+			if conn := a.callRelay(ctx, a.runner.Proof(keeper.lease)); conn != nil {
+				offer(ctx, conn, relayed, nil)
+				return
+			}
+		}
+	}()
+	select {
+	case conn = <-keeper.executors:
+	case conn = <-relayed:
+	case <-keeper.ctx.Done():
+	case <-ctx.Done():
+	}
+	return conn
+}
+
+// dialKeeper connects an executor to its stream's keeper. Ctx is the attempt's, and it fails only when ctx ends.
+func (a *Agent) dialKeeper(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
+	for ctx.Err() == nil {
+		switch keeper := a.keeperOf(job); {
+		case keeper != nil:
+			if near, far := net.Pipe(); offer(ctx, far, keeper.executors, keeper.ctx.Done()) {
+				return near, nil
+			}
+		case a.access == nil: // the coordinator is in this process, and no other worker runs its streams
+			pause(ctx, keeperPause)
+		default:
+			if conn := a.callRelay(ctx, remote.LeaseOf(ctx)); conn != nil {
+				return conn, nil
+			}
+		}
+	}
+	return nil, context.Cause(ctx)
+}
+
+// keeperOf returns the attempt that keeps a job's stream on this worker, or nil.
+func (a *Agent) keeperOf(job uint64) *running {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, r := range a.running {
+		keeps := r.lease.GetRange().GetJob() == job && r.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS
+		if keeps && r.ctx.Err() == nil {
+			if r.executors == nil {
+				r.executors = make(chan io.ReadWriteCloser)
+			}
+			return r
+		}
+	}
+	return nil
+}
+
+// callRelay waits for a partner at the coordinator. After a failure it pauses, and returns nil. The call uses
+// the store's connection, so it delays no renewal, and ends when the worker attaches to another leader.
+func (a *Agent) callRelay(ctx context.Context, lease *pb.LeaseProof) (conn io.ReadWriteCloser) {
+	a.mu.Lock()
+	coordinator := a.access.conn
+	a.mu.Unlock()
+	err := errors.New("the worker has no connection to the coordinator")
+	if coordinator != nil {
+		conn, err = relay.Connect(ctx, coordinator, lease)
+	}
+	if err != nil && ctx.Err() == nil {
+		log := a.log.Debug
+		if api.CodeOf(err) == api.Full { // other failures pass, or the session reports them
+			log = a.log.Warn
+		}
+		log("a stream's keeper and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
+		pause(ctx, relayPause)
+	}
+	return conn
+}
+
+// offer hands a connection to a keeper, and reports whether the keeper took it before it was gone or ctx ended.
+// Otherwise it closes the connection.
+func offer(ctx context.Context, conn io.ReadWriteCloser, keeper chan<- io.ReadWriteCloser, gone <-chan struct{}) bool {
+	select {
+	case keeper <- conn:
+		return true
+	case <-gone:
+	case <-ctx.Done():
+	}
+	conn.Close()
+	return false
+}
+
+func pause(ctx context.Context, d time.Duration) {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+}

@@ -72,6 +72,8 @@
 //   - Which type does a column get in a restart? typeFor in source/widen.go.
 //   - When does a window close? Watermark in stream/clock/clock.go.
 //   - How long is an epoch? adjust in stream/pace/pace.go.
+//   - How large is a slice? Size in stream/pace/slices.go.
+//   - How many slots does a stream want? Learn in stream/pace/slots.go.
 //   - What does a stream replay? catchUp in stream/checkpoint.go.
 //   - When does a stream take a changed table? switchTables in stream/tables.go.
 //   - How is a mark written? markEncoder in stream/mark.go.

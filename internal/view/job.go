@@ -100,6 +100,7 @@ func Job(job *pb.Job, waitReasons []string) string {
 	line("retrying", stats.GetRetrying())
 	writeSlow(&b, stats)
 	line("stream", stats.GetStatus())
+	line("limit", StreamLimit(stats))
 	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))
 	if stats.GetBatchesDone() > 0 {
 		line("speed", fmt.Sprintf("%s records/s per batch, batches of %s, one every %s", Compact(stats.GetRecordsPerSecond()),

@@ -46,7 +46,11 @@ func sentence(d *pb.JobDetail) string {
 	case stats.GetBatchesRunning() == 0 && len(d.GetWaiting()) > 0:
 		return "Waiting" + progress + "."
 	case stats.GetStream() != nil:
-		return "Running, " + lag(stats.GetStream()) + " behind its input. The target is " + duration(stats.GetStream().GetTarget()) + "."
+		text := "Running, " + lag(stats.GetStream()) + " behind its input. The target is " + duration(stats.GetStream().GetTarget()) + "."
+		if limit := view.StreamLimit(stats); limit != "" {
+			text += " Its limit is " + limit + "."
+		}
+		return text
 	case predictable(stats):
 		return word + progress + ", about " + timeLeft(stats) + "."
 	}

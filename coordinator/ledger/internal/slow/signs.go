@@ -250,7 +250,23 @@ func smallFiles(e *evidence) finding {
 func streamLag(e *evidence) finding {
 	lag, target := e.Stream.GetLag().AsDuration(), e.Stream.GetTarget().AsDuration()
 	return finding{lag - target, fmt.Sprintf("The results are %v behind the input, and the target is %v.", why.Shown(lag), target),
-		"If that doesn't shrink, make the query or the sink faster, or divide the input among several streams."}
+		lagAdvice(e.Stream)}
+}
+
+// lagAdvice names the part that limits a stream, and the remedy.
+func lagAdvice(s *pb.StreamStatus) string {
+	switch s.GetLimit() {
+	case pb.StreamLimit_STREAM_LIMIT_STEPS:
+		if s.WantedSlots > s.Executors {
+			return fmt.Sprintf("The steps are the limit, with %d of the %d slots that they want. Add workers, or raise -j or --priority.", s.Executors, s.WantedSlots)
+		}
+		return "The steps are the limit. Check -j and --rate, the workers' CPU, and the services that the steps call."
+	case pb.StreamLimit_STREAM_LIMIT_KEEPER:
+		return "SQL and state are the limit, and they use one slot. Simplify the query, or divide the input among several streams."
+	case pb.StreamLimit_STREAM_LIMIT_SINK:
+		return "The sink is the limit. Make it faster, or write fewer results."
+	}
+	return "If that doesn't shrink, check how old the records are when they arrive, and how long one takes."
 }
 
 func heldWatermark(e *evidence) finding {

@@ -74,6 +74,18 @@ func TestSignsOfStreams(t *testing.T) {
 	}
 }
 
+func TestAdviceFollowsAStreamsLimit(t *testing.T) {
+	for want, status := range map[string]*pb.StreamStatus{
+		"Add workers": {Limit: pb.StreamLimit_STREAM_LIMIT_STEPS, Executors: 2, WantedSlots: 4},
+		"--rate":      {Limit: pb.StreamLimit_STREAM_LIMIT_STEPS, Executors: 4, WantedSlots: 4},
+		"The sink":    {Limit: pb.StreamLimit_STREAM_LIMIT_SINK, Executors: 2, WantedSlots: 4},
+	} {
+		if got := lagAdvice(status); !strings.Contains(got, want) {
+			t.Errorf("%v: got %q, want %q in it", status, got, want)
+		}
+	}
+}
+
 func TestOnlyTheMostCostlyReasonsAreShown(t *testing.T) {
 	var all Findings
 	for i, kind := range []string{"a", "b", "a", "c", "b", "d"} { // a 40 s, b 70 s, c 40 s, d 60 s

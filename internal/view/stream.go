@@ -1,0 +1,28 @@
+package view
+
+import (
+	"fmt"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+var streamLimits = map[pb.StreamLimit]string{
+	pb.StreamLimit_STREAM_LIMIT_SOURCE: "the source (the stream keeps up)",
+	pb.StreamLimit_STREAM_LIMIT_STEPS:  "the steps (programs and functions)",
+	pb.StreamLimit_STREAM_LIMIT_KEEPER: "the keeper (the one slot for SQL and state)",
+	pb.StreamLimit_STREAM_LIMIT_SINK:   "the sink",
+}
+
+// StreamLimit names the part that limits a running stream's speed, and its slots. It is empty if that is unknown.
+func StreamLimit(stats *pb.JobStats) string {
+	s := stats.GetStream()
+	limit, known := streamLimits[s.GetLimit()]
+	if !known || stats.GetBatchesRunning() == 0 {
+		return ""
+	}
+	text := limit + "; it has " + Count(int64(s.GetExecutors()), "slot", "slots")
+	if s.GetWantedSlots() > s.GetExecutors() {
+		text += fmt.Sprintf(" and wants %d", s.GetWantedSlots())
+	}
+	return text
+}

@@ -265,6 +265,9 @@ func (c *checker) streaming(spec *pb.JobSpec) {
 	c.exclusive("keep one", presence{"sink.files", to.GetFiles() != nil}, presence{"sink.kafka", to.GetKafka() != nil}, presence{"sink.postgres", to.GetPostgres() != nil}, presence{"sink.webhook", to.GetWebhook() != nil})
 	c.topics("source.kafka", s.GetKafka(), MaxTopics)
 	c.topics("sink.kafka", to.GetKafka(), 1)
+	if len(to.GetKafka().GetPartitions()) > 0 {
+		c.add("sink.kafka.partitions", "applies only to a source", "sink.kafka.key, which decides a message's partition")
+	}
 	if w := to.GetWebhook(); w != nil && !strings.HasPrefix(w.GetUrl(), "http://") && !strings.HasPrefix(w.GetUrl(), "https://") {
 		c.add("sink.webhook.url", "is "+quoted(w.GetUrl()), "http:// or https://")
 	}

@@ -140,6 +140,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Follow.idle":                   {0, day30, 0},
 		"millrace.v1.Kafka.brokers":                 {0, MaxBrokers, MaxLabelBytes * 5},
 		"millrace.v1.Kafka.topics":                  {0, MaxTopics, MaxKeyBytes},
+		"millrace.v1.Kafka.partitions":              {0, 10_000, 0},
 		"millrace.v1.Kafka.group":                   {0, MaxKeyBytes, 0},
 		"millrace.v1.Kafka.user":                    {0, MaxKeyBytes, 0},
 		"millrace.v1.Kafka.mechanism":               {0, MaxKeyBytes, 0},

@@ -162,6 +162,10 @@ func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, b
 			return
 		}
 		defer text.Close()
+		if hasMessages(part) {
+			messageBlocks(ctx, text, part.Messages, buffer, yield)
+			return
+		}
 		for scanner := reader.NewScanner(dialect, text, start); ; {
 			block, err := scanner.Next(buffer())
 			if err == io.EOF {

@@ -23,7 +23,7 @@ import (
 // Request says which columns of a text are wanted, and how they are read.
 type Request struct {
 	// Columns are the wanted columns, in the wanted types. Beside the input's own there are
-	// filename, offset, and the columns that come from folder names.
+	// filename, offset, the EnvelopeColumns, and the columns that come from folder names.
 	Columns []*pb.Column
 	// Members are the JSON columns that are read whole: a field that their type lacks makes a
 	// record bad. The empty name stands for the record itself.
@@ -79,6 +79,8 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 			}
 		} else if sqlname.Equal(c.Name, "offset") && !slices.ContainsFunc(in.Parts, inFolder(c.Name)) {
 			c.Source, c.Type = reader.Offset, "BIGINT"
+		} else if found := Find(envelopeColumns, c.Name); found != nil && slices.ContainsFunc(in.Parts, hasMessages) {
+			c.Source, c.Key = reader.Envelope, found.GetName()
 		}
 		o.Columns = append(o.Columns, c)
 	}
@@ -256,6 +258,8 @@ func Reason(bad reader.Bad, f pb.Format) string {
 		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','"
 	case count.Has < count.Wanted:
 		hint = "--csv-null-padding reads missing fields as NULL"
+	case errors.Is(err, reader.ErrNotOneRecord):
+		hint = "--format lines reads each message as one text"
 	case errors.Is(err, reader.ErrComment):
 		hint = "--csv-comment '#' skips such lines, and --csv-comment '' reads them"
 	case errors.Is(err, reader.ErrStrayQuote):

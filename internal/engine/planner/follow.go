@@ -64,7 +64,8 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	p.noteUnfollowed(ctx, of)
 	note := p.source.Note
 	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(rename(sentence)) }}
-	p.source.AsLines = of.GetKafka() != nil   // a topic has no header
+	p.topics = of.GetKafka() != nil
+	p.source.AsLines = p.topics               // a topic has no header
 	if p.spec.GetLimits().GetMaxBad() == "" { // a stream has no limit by default
 		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: "100%"}})
 	}
@@ -126,12 +127,17 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	want = b.resultFormat(b.spec.GetSink().GetFiles() != nil)
 	asItIs := want == b.flow.format && len(b.flow.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
 	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()
-	needsColumns := len(partitionBy) > 0 || b.spec.GetSink().GetPostgres() != nil
+	key := b.spec.GetSink().GetKafka().GetKey()
+	needsColumns := len(partitionBy) > 0 || key != "" || b.spec.GetSink().GetPostgres() != nil
 	if err == nil && (!asItIs || needsColumns) {
 		err = b.table(ctx, nil)
 	}
 	if err == nil && len(partitionBy) > 0 && len(b.flow.columns) > 0 {
 		_, err = sink.PartitionColumns(format.NamesOf(b.flow.columns), partitionBy)
+	}
+	lacksKey := key != "" && len(b.flow.columns) > 0 && format.Find(b.flow.columns, key) == nil
+	if err == nil && lacksKey {
+		err = processor.Fatal("sink.kafka.key is %q, but the results have the columns %s", key, strings.Join(format.NamesOf(b.flow.columns), ", "))
 	}
 	return want, err
 }
@@ -221,11 +227,9 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 
 // rows converts the source to records, with the virtual columns that a query reads.
 func (b *builder) rows(ctx context.Context, read []*pb.Column) error {
-	if b.flow.format != pb.Format_FORMAT_LINES {
-		for _, c := range b.virtual() {
-			if slices.ContainsFunc(read, func(r *pb.Column) bool { return r.GetName() == c.GetName() }) {
-				b.beside = append(b.beside, c)
-			}
+	for _, c := range b.virtual() {
+		if format.Find(read, c.GetName()) != nil && format.Find(b.columns, c.GetName()) == nil {
+			b.beside = append(b.beside, c)
 		}
 	}
 	if err := b.queryable(ctx); err != nil {

@@ -137,6 +137,7 @@ type planner struct {
 	before    *pb.Plan       // of the job that this one replaces; nil if there is none
 	widenings []*pb.Widening // of a job that has started again
 	planOnly  bool           // the job will not run
+	topics    bool           // the source is Kafka, though spec names a sample file
 	measured  []int64        // the sizes of results, in a job that is planned again
 	now       int64          // see clock; 0 until a query reads it
 	deps      Deps

@@ -292,6 +292,9 @@ func (p *planner) virtual() []*pb.Column {
 	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
 		return format.LineColumns()[1:2]
 	}
+	if p.topics {
+		return slices.Concat(format.LineColumns()[1:], format.EnvelopeColumns())
+	}
 	return format.LineColumns()[1:]
 }
 

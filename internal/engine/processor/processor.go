@@ -79,6 +79,13 @@ type Input struct {
 	Parts []Part
 }
 
+// Message is the same type as reader.Message, which explains it. Neither package may import the other.
+type Message = struct {
+	Bytes    int
+	Position int64
+	Envelope string
+}
+
 // Part is a sequence of records: a split of a file, an output of an earlier stage, or the output of the
 // previous step. Only the last of these can't be read again.
 type Part struct {
@@ -121,6 +128,8 @@ type Part struct {
 	Compressed bool
 	// Fields are the names in the header of this part's CSV file; nil if they are the input's Columns.
 	Fields []string
+	// Messages delimit the records of the text, if it comes from a topic.
+	Messages []Message
 	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
 	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file, or of a file that is one record.

@@ -24,6 +24,8 @@ const (
 	Offset
 	// Constant is the value in File.Constants under the column's name.
 	Constant
+	// Envelope is the field of Message.Envelope that Column.Key names; NULL for a record that is no message.
+	Envelope
 )
 
 // Column describes a column of the record batches.
@@ -178,6 +180,8 @@ type Decoder struct {
 	batch Batch // so far; it has an offset for each row
 	csv   csvState
 	json  jsonState
+
+	envelopes jsonState
 }
 
 // NewDecoder returns a decoder with an empty batch.
@@ -186,10 +190,15 @@ func NewDecoder(o Options) *Decoder {
 	fields, leaves := make([]arrow.Field, len(o.Columns)), 1
 	for i := range o.Columns {
 		c := &o.Columns[i]
-		b := newBuilder(c.Name, c.Type, c, &d.options)
+		options := &d.options
+		if c.Source == Envelope {
+			options = &Options{Dialect: Dialect{Format: JSON}}
+		}
+		b := newBuilder(c.Name, c.Type, c, options)
 		d.builders, fields[i], leaves = append(d.builders, b), b.field, leaves+b.leaves()
 	}
 	d.schema, d.limit = arrow.NewSchema(fields, nil), min(max(batchBytes/8/leaves, minRows), maxRows)
+	d.prepareEnvelopes()
 	return d
 }
 
@@ -220,20 +229,28 @@ func (d *Decoder) Exact() bool {
 // The batch keeps no reference to the block's text. A block from a Scanner may be added once.
 func (d *Decoder) Add(block Block, file *File) (rest Block) {
 	d.file = file
-	first, used := len(d.batch.offsets), 0
-	switch d.options.Format {
-	case CSV:
-		used = d.addCSV(d.firstPiece(block))
-	case JSON:
-		used = d.addJSON(block)
-	default:
-		used = d.addLines(d.firstPiece(block))
+	first := len(d.batch.offsets)
+	if len(block.Messages) > 0 {
+		rest = d.addMessages(block)
+	} else {
+		rest = block.From(d.addText(block))
 	}
 	for _, b := range d.builders {
 		d.addPlace(b, d.batch.offsets[first:])
 	}
 	d.batch.files = append(d.batch.files, fileEnd{file.Name, len(d.batch.offsets)})
-	return block.From(used)
+	return rest
+}
+
+// addText adds records until the batch is full, and returns how many bytes it has used.
+func (d *Decoder) addText(block Block) (used int) {
+	switch d.options.Format {
+	case CSV:
+		return d.addCSV(d.firstPiece(block))
+	case JSON:
+		return d.addJSON(block)
+	}
+	return d.addLines(d.firstPiece(block))
 }
 
 // pieceBytes is the most CSV or lines that one call of Add examines, unless a record is longer.
@@ -279,6 +296,10 @@ func (d *Decoder) addPlace(b *builder, offsets []int64) {
 	case Offset:
 		for _, offset := range offsets {
 			b.appendBits(uint64(offset))
+		}
+	case Envelope:
+		for b.rows < len(d.batch.offsets) {
+			b.appendNull()
 		}
 	case Constant:
 		constant, known := d.file.Constants[b.column.Name]

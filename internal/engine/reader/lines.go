@@ -20,12 +20,17 @@ func (d *Decoder) addLines(block Block) (used int) {
 	text, valid := block.Text, utf8.Valid(block.Text)
 	for room := d.room(); room > 0 && used < len(text); room-- {
 		from := used
-		if d.options.RecordStart != nil {
+		if block.Messages != nil {
+			used, block.Messages = used+block.Messages[0].Bytes, block.Messages[1:]
+		} else if d.options.RecordStart != nil {
 			used += d.options.End(text[used:], true)
 		} else if used += bytes.IndexByte(text[used:], '\n') + 1; used == from {
 			used = len(text)
 		}
 		line := TrimLineEnd(text[from:used])
+		if block.Messages != nil {
+			line = text[from : used-1]
+		}
 		if !valid && !utf8.Valid(line) {
 			d.reject(block, from, used, ErrEncoding)
 			continue

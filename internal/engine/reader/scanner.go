@@ -10,6 +10,8 @@ type Block struct {
 	Text []byte
 	// Offset is the place of Text in its file, in bytes; -1 if that is unknown.
 	Offset int64
+	// Messages delimit the records and replace Offset, if the text comes from a topic.
+	Messages []Message
 
 	masks *masks // of Text, if the scanner had to make them; Decoder.Add takes them
 }
@@ -75,7 +77,7 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 			s.rest.Text, s.err = nil, &TooLong{s.rest.Offset, s.dialect.MaxRecord}
 			return Block{}, s.err
 		case allowed > 0:
-			block := Block{text[:allowed], s.rest.Offset, m}
+			block := Block{Text: text[:allowed], Offset: s.rest.Offset, masks: m}
 			s.rest = Block{Text: append(s.rest.Text[:0], text[allowed:]...), Offset: block.OffsetOf(allowed)}
 			return block, nil
 		case s.err != nil:

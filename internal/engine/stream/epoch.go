@@ -114,7 +114,7 @@ func (e *epoch) process(pieces []sources.Piece) error {
 		}
 		return e.process(second)
 	}
-	record := pieces[0]
+	record := first[0]
 	e.records, e.bytes, e.broken = e.records+1, e.bytes+int64(len(record.Text)), e.broken+1
 	reason, _, _ := strings.Cut(strings.TrimPrefix(failure.Error(), "Invalid Input Error: "), "\n") // without the query's text
 	return e.a.Skip(format.NewBadRecord(record.Name, record.From, bytes.TrimRight(record.Text, "\r\n"), reason))
@@ -156,6 +156,9 @@ func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []so
 		return pieces[:n/2], pieces[n/2:]
 	}
 	p := pieces[0]
+	if len(p.Ends) > 0 {
+		return halveMessages(p)
+	}
 	next := func(from int) int { return from + dialect.End(p.Text[from:], true) }
 	at := next(0)
 	for at < len(p.Text)/2 {
@@ -221,7 +224,10 @@ func (e *epoch) timedTogether(fragments [][]sources.Piece) (divided bool, err er
 	counts, total := make([]int64, len(fragments)), int64(0)
 	for i, pieces := range fragments {
 		for _, p := range pieces {
-			_, records := e.dialect.Whole(p.Text, true)
+			records := len(p.Ends)
+			if records == 0 {
+				_, records = e.dialect.Whole(p.Text, true)
+			}
 			counts[i] += int64(records)
 		}
 		total += counts[i]
@@ -272,6 +278,10 @@ func (e *epoch) input(pieces []sources.Piece) processor.Input {
 	for _, p := range pieces {
 		if p.File != nil {
 			in.Parts = append(in.Parts, e.filePart(p))
+			continue
+		}
+		if len(p.Ends) > 0 {
+			in.Parts = append(in.Parts, messagePart(p, e.job.GetSpec().GetSource()))
 			continue
 		}
 		in.Parts = append(in.Parts, processor.Part{

@@ -105,7 +105,7 @@ func (k *keeper) read(input sources.Source) (err error) {
 	if k.dialect, err = format.DialectOf(k.text); err != nil {
 		return err
 	}
-	text := sources.Text{Dialect: *k.dialect, WholeFiles: k.plan.GetWholeFiles()}
+	text := sources.Text{Dialect: *k.dialect, WholeFiles: k.plan.GetWholeFiles(), Envelope: envelopeColumns(k.plan)}
 	if text.Header {
 		text.Columns = format.NamesOf(k.job.GetPlan().GetColumns())
 	}
@@ -251,6 +251,11 @@ func (l *lease) reportLost() (err error) {
 	if lost.Missed > 0 {
 		l.a.Count("missed", lost.Missed)
 	}
+	for _, note := range lost.Notes {
+		if l.a.Log != nil {
+			l.a.Log([]byte(note + "\n"))
+		}
+	}
 	for _, bad := range lost.Bad {
 		l.a.Read(1, int64(len(bad.Record)))
 		err = errors.Join(err, l.a.Skip(bad))
@@ -383,6 +388,7 @@ func (l *lease) commit() (err error) {
 		err = l.write(l.ctx, &l.results)
 	}
 	if err == nil {
+		l.buffer.SetProcessed(l.Positions)
 		l.a.Delivered(&pb.Counters{RecordsOut: count, BytesOut: size})
 	}
 	return err

@@ -202,7 +202,11 @@ func newPlayer(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow
 func following(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
 	engine := sql.NewEngine(sql.Options{Idle: stream.Instances})
 	t.Cleanup(func() { engine.Close() })
-	job.Spec = &pb.JobSpec{Source: &pb.Source{Files: []string{"input"}, Format: pb.Format_FORMAT_JSON}, Follow: follow, Delay: job.GetSpec().GetDelay(), Tables: job.GetSpec().GetTables()}
+	source := job.GetSpec().GetSource()
+	if source == nil {
+		source = &pb.Source{Files: []string{"input"}, Format: pb.Format_FORMAT_JSON}
+	}
+	job.Spec = &pb.JobSpec{Source: source, Follow: follow, Delay: job.GetSpec().GetDelay(), Tables: job.GetSpec().GetTables()}
 	for stage := range strings.SplitSeq(query, ";") {
 		job.Spec.Stages = append(job.Spec.Stages, &pb.Stage{Processor: &pb.Stage_Sql{Sql: stage}})
 	}

@@ -173,9 +173,11 @@ func (r *runs) runText(ctx context.Context, part processor.Part) error {
 	defer buffers.Put(buffer)
 	left := part.Bytes // less than the text if that is compressed
 	for block, err := range format.Blocks(ctx, part, dialect, func() []byte { return *buffer }) {
-		for at := 0; at < len(block.Text) && err == nil; {
-			record, offset := block.Text[at:at+dialect.End(block.Text[at:], true)], block.OffsetOf(at)
-			if at += len(record); isFiller(dialect, record) {
+		for len(block.Text) > 0 && err == nil {
+			text := block.Text
+			line, offset := block.Next(dialect)
+			record := text[:len(text)-len(block.Text)]
+			if isFiller(dialect, record) {
 				r.index++ // it has a position
 				continue
 			}
@@ -184,7 +186,7 @@ func (r *runs) runText(ctx context.Context, part processor.Part) error {
 			err = r.runItem(ctx, item{
 				bytes:  size,
 				record: func() *processor.BadRecord { return format.NewBadRecord(part.Name, offset, record, "") },
-				values: func() (placeholder.Values, error) { return r.textValues(dialect, part, record) },
+				values: func() (placeholder.Values, error) { return r.textValues(dialect, part, record, line) },
 			})
 		}
 		if err != nil {
@@ -203,8 +205,9 @@ func isFiller(d *reader.Dialect, line []byte) bool {
 	return d.Format == reader.CSV && (len(reader.TrimLineEnd(line)) == 0 || d.IsComment(line))
 }
 
-func (r *runs) textValues(d *reader.Dialect, part processor.Part, record []byte) (v placeholder.Values, err error) {
-	v.Whole = []string{string(reader.TrimLineEnd(record))}
+// textValues returns the values of a record. Line is the record without its line end.
+func (r *runs) textValues(d *reader.Dialect, part processor.Part, record, line []byte) (v placeholder.Values, err error) {
+	v.Whole = []string{string(line)}
 	switch d.Format {
 	case reader.CSV:
 		v.Columns, err = r.csvValues(d, part.Fields, record)

@@ -183,8 +183,8 @@ func (l *lines) readPart(part processor.Part) error {
 		if l.size < chunkBytes && len(block.Text) > l.size/2 {
 			l.size, l.free = chunkBytes, nil
 		}
-		l.env.file, l.env.offset = part.Name, block.Offset
-		if err := l.readBlock(block.Text); err != nil {
+		l.env.file = part.Name
+		if err := l.readBlock(block); err != nil {
 			return err
 		}
 	}
@@ -192,10 +192,11 @@ func (l *lines) readPart(part processor.Part) error {
 }
 
 // readBlock gives the function each record, except comments and records with an open quote.
-func (l *lines) readBlock(block []byte) (err error) {
-	for e := l.env; len(block) > 0; {
-		size := l.dialect.End(block, true)
-		e.line, block, l.bytes = text.TrimLineEnd(block[:size]), block[size:], l.bytes+int64(size)
+func (l *lines) readBlock(block text.Block) (err error) {
+	for e := l.env; len(block.Text) > 0; {
+		before := len(block.Text)
+		e.line, e.offset = block.Next(l.dialect)
+		l.bytes += int64(before - len(block.Text))
 		switch {
 		case l.dialect.IsComment(e.line):
 		case l.dialect.HasOpenQuote(e.line):
@@ -205,9 +206,6 @@ func (l *lines) readBlock(block []byte) (err error) {
 		}
 		if err != nil {
 			return err
-		}
-		if e.offset >= 0 {
-			e.offset += int64(size)
 		}
 	}
 	return l.report()

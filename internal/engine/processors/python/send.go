@@ -12,7 +12,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 const (
@@ -137,14 +136,13 @@ func (c *cutter) cutLines(part processor.Part) error {
 	p := newPickled(nil, file, 0)
 	for lines, err := range format.Blocks(c.ctx, part, dialect, func() []byte { return buffer }) {
 		for err == nil && len(lines.Text) > 0 {
-			end := dialect.End(lines.Text, true)
-			if text := reader.TrimLineEnd(lines.Text[:end]); utf8.Valid(text) {
+			if text, offset := lines.Next(dialect); utf8.Valid(text) {
 				p.data = p.data.text(asString(text))
-				p.starts, p.lines = append(p.starts, len(p.data)), append(p.lines, line{lines.Offset, int64(len(text))})
+				p.starts, p.lines = append(p.starts, len(p.data)), append(p.lines, line{offset, int64(len(text))})
 			} else {
-				c.next.unfit = []unfit{{format.NewBadRecord(part.Name, lines.Offset, text, "the line isn't UTF-8"), p.len()}}
+				c.next.unfit = []unfit{{format.NewBadRecord(part.Name, offset, text, "the line isn't UTF-8"), p.len()}}
 			}
-			if lines = lines.From(end); c.isFull(p) {
+			if c.isFull(p) {
 				err = c.flush(p)
 				p = newPickled(nil, file, 0)
 			}

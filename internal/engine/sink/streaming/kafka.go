@@ -5,12 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 const (
@@ -62,9 +63,7 @@ func (k *Kafka) Begin(ctx context.Context) ([]byte, error) {
 			return nil, fmt.Errorf("begin to write to Kafka: %w", err)
 		}
 	}
-	admin := kadm.NewClient(k.clients[0])
-	compact := "compact"
-	if _, err := admin.CreateTopic(ctx, 1, -1, map[string]*string{"cleanup.policy": &compact}, marks); err != nil && !errors.Is(err, kerr.TopicAlreadyExists) {
+	if err := createMarks(ctx, kadm.NewClient(k.clients[0])); err != nil {
 		return nil, fmt.Errorf("make the topic %s: %w", marks, err)
 	}
 	return k.Last(ctx)
@@ -151,22 +150,30 @@ func (k *Kafka) messages(r *Results) (messages []*kgo.Record, err error) {
 		}
 		var key arrow.Array
 		if name := k.To.GetKey(); name != "" {
-			at := batch.Schema().FieldIndices(name)
-			if len(at) == 0 {
+			at := slices.IndexFunc(batch.Schema().Fields(), func(f arrow.Field) bool { return sqlname.Equal(f.Name, name) })
+			if at < 0 {
 				return nil, processor.Fatal("the results have no column %q to use as the message key", name)
 			}
-			key = batch.Column(at[0])
+			key = batch.Column(at)
 		}
 		row := 0
 		for line := range bytes.Lines(format.JSONLines(batch)) {
 			message := &kgo.Record{Topic: topic, Value: bytes.TrimRight(line, "\n")}
 			if key != nil && !key.IsNull(row) {
-				message.Key = []byte(key.ValueStr(row))
+				message.Key = keyBytes(key, row)
 			}
 			messages, row = append(messages, message), row+1
 		}
 	}
 	return messages, nil
+}
+
+// keyBytes returns the bytes of a BLOB, and the text of any other value.
+func keyBytes(column arrow.Array, row int) []byte {
+	if blobs, is := column.(interface{ Value(int) []byte }); is {
+		return append([]byte{}, blobs.Value(row)...)
+	}
+	return []byte(column.ValueStr(row))
 }
 
 // Close ends the connection.

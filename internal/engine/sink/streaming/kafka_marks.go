@@ -20,6 +20,20 @@ import (
 // is cut into chunks with the keys JOB/0, JOB/1 and so on, which the head's headers list.
 const marks = "millrace-progress"
 
+// createMarks creates the topic, unless it exists. Each start reads all of it, and Kafka compacts only closed segments,
+// so it asks for small ones. Some hosted services refuse that.
+func createMarks(ctx context.Context, admin *kadm.Client) (err error) {
+	for _, config := range []map[string]*string{
+		{"cleanup.policy": new("compact"), "segment.bytes": new("16777216"), "delete.retention.ms": new("3600000")},
+		{"cleanup.policy": new("compact")},
+	} {
+		if _, err = admin.CreateTopic(ctx, 1, -1, config, marks); err == nil || errors.Is(err, kerr.TopicAlreadyExists) {
+			return nil
+		}
+	}
+	return err
+}
+
 // markMessages returns the chunks of the base if it has changed, and then the head.
 func (k *Kafka) markMessages(head, base []byte) (messages []*kgo.Record) {
 	last, changed := &kgo.Record{Topic: marks, Key: []byte(k.Job), Value: head}, !bytes.Equal(base, k.base)
@@ -42,9 +56,9 @@ func (k *Kafka) Last(ctx context.Context) ([]byte, error) {
 	var base [][]byte
 	chunks := map[string][]byte{}
 	err := k.scanMarks(ctx, func(r *kgo.Record) {
-		if key := string(r.Key); strings.HasPrefix(key, k.Job+"/") {
+		if key := string(r.Key); key != k.Job {
 			chunks[key] = r.Value
-		} else if key == k.Job {
+		} else {
 			head, base = r.Value, nil
 			for _, header := range r.Headers {
 				base = append(base, chunks[header.Key])
@@ -60,11 +74,11 @@ func (k *Kafka) Last(ctx context.Context) ([]byte, error) {
 	return JoinMark(head, slices.Concat(base...)), nil
 }
 
-// scanMarks visits all committed messages. It waits for other jobs' open transactions, because
-// they hide the messages that were committed after they began.
+// scanMarks visits the job's committed messages. It reads uncommitted ones too and follows their transactions itself.
+// Otherwise the open transaction of a frozen job would hide the later messages of all jobs.
 func (k *Kafka) scanMarks(ctx context.Context, visit func(*kgo.Record)) error {
 	reader, err := kafka.Connect(ctx, k.Network, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{marks: {0: kgo.NewOffset().AtStart()}}),
-		kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords())
+		kgo.FetchIsolationLevel(kgo.ReadUncommitted()), kgo.KeepControlRecords())
 	if err != nil {
 		return err
 	}
@@ -77,14 +91,45 @@ func (k *Kafka) scanMarks(ctx context.Context, visit func(*kgo.Record)) error {
 		return nil
 	}
 	end, _ := ends.Lookup(marks, 0)
-	for at := int64(0); err == nil && at < end.Offset; {
+	var own transactions
+	for at := int64(0); err == nil && (at < end.Offset || len(own) > 0); {
 		fetches := reader.PollFetches(ctx)
 		err = fetches.Err0()
 		fetches.EachRecord(func(r *kgo.Record) {
-			if at = r.Offset + 1; !r.Attrs.IsControl() {
-				visit(r)
+			at = r.Offset + 1
+			if r.Attrs.IsControl() {
+				own.end(r)
+			} else if r.Offset < end.Offset && k.owns(string(r.Key)) {
+				own = append(own, written{r, r.Attrs.IsTransactional()})
+			}
+			for ; len(own) > 0 && !own[0].open; own = own[1:] {
+				visit(own[0].Record)
 			}
 		})
 	}
 	return err
+}
+
+func (k *Kafka) owns(key string) bool { return key == k.Job || strings.HasPrefix(key, k.Job+"/") }
+
+// transactions holds messages in their order, from the first one whose transaction is open.
+type transactions []written
+
+type written struct {
+	*kgo.Record
+	open bool
+}
+
+// end applies a control record. Its key has a version and a type of two bytes each, and type 1 is a commit.
+func (t *transactions) end(marker *kgo.Record) {
+	committed := len(marker.Key) >= 4 && marker.Key[2] == 0 && marker.Key[3] == 1
+	kept := (*t)[:0]
+	for _, m := range *t {
+		if !m.open || m.ProducerID != marker.ProducerID {
+			kept = append(kept, m)
+		} else if committed {
+			kept = append(kept, written{Record: m.Record})
+		}
+	}
+	*t = kept
 }

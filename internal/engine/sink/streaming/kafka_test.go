@@ -61,11 +61,30 @@ func TestKafkaFindsMarksBehindOpenTransactions(t *testing.T) {
 		check(t, other.BeginTransaction())
 		check(t, other.ProduceSync(t.Context(), &kgo.Record{Topic: marks, Key: []byte("other")}).FirstErr())
 		check(t, to.Commit(t.Context(), texts("a"), []byte("1")))
-		aborted := make(chan error, 1)
-		time.AfterFunc(10*time.Second, func() { aborted <- other.EndTransaction(t.Context(), kgo.TryAbort) })
-		if mark, err := to.Last(t.Context()); string(mark) != "1" {
-			t.Errorf("got the mark %q, want 1: %v", mark, err)
+		start := time.Now()
+		if mark, err := to.Last(t.Context()); string(mark) != "1" || time.Since(start) > 5*time.Second {
+			t.Errorf("got the mark %q after %s, want 1 at once: %v", mark, time.Since(start), err)
 		}
-		check(t, <-aborted)
 	})
+}
+
+func TestKafkaWaitsForTheOutcomeOfItsOwnMark(t *testing.T) {
+	for outcome, want := range map[kgo.TransactionEndTry]string{kgo.TryAbort: "1", kgo.TryCommit: "2"} {
+		withKafka(t, func(t *testing.T, to *Kafka) {
+			check(t, to.Commit(t.Context(), texts("a"), []byte("1")))
+			client, other := to.clients[1], &Kafka{To: to.To, Job: "job2"}
+			defer other.Close()
+			check(t, client.BeginTransaction())
+			check(t, client.ProduceSync(t.Context(), to.markMessages([]byte("2"), nil)...).FirstErr())
+			_, err := other.Begin(t.Context())
+			check(t, err)
+			check(t, other.Commit(t.Context(), texts("b"), []byte("3")))
+			ended := make(chan error, 1)
+			time.AfterFunc(10*time.Second, func() { ended <- client.EndTransaction(t.Context(), outcome) })
+			if mark, err := to.Last(t.Context()); string(mark) != want {
+				t.Errorf("got the mark %q, want %s: %v", mark, want, err)
+			}
+			check(t, <-ended)
+		})
+	}
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // Piece is consecutive records of one fragment.
@@ -39,33 +40,22 @@ func (p *Piece) size() int64 {
 	return int64(len(p.Text))
 }
 
-// End is the end of a message, which may have several lines.
-type End struct {
-	// Bytes is the message's length in the text, with its last newline.
-	Bytes int
-	// Position is that of the next message.
-	Position int64
-	// Envelope is a JSON object with the message's key, time and so on, as far as the job reads them.
-	Envelope string
-}
+// End is the end of a message, which is one record.
+type End = reader.Message
 
-// Cut splits a piece after n bytes, which must be the end of a record.
+// Cut splits a piece after n bytes, which must be the end of a record. A message stays whole, in the head,
+// because no position lies inside it.
 func (p Piece) Cut(n int) (head, tail Piece) {
 	head, tail = p, p
-	head.Text, tail.Text = p.Text[:n], p.Text[n:]
 	head.To = p.From + int64(n)
 	if p.Ends != nil {
-		whole := 0
-		for head.To = p.From; whole < len(p.Ends) && p.Ends[whole].Bytes <= n; whole++ {
-			n -= p.Ends[whole].Bytes
-			head.To = p.Ends[whole].Position
+		count, size := 0, 0
+		for head.To = p.From; size < n; count++ {
+			size, head.To = size+p.Ends[count].Bytes, p.Ends[count].Position
 		}
-		if head.Ends, tail.Ends = p.Ends[:whole], p.Ends[whole:]; n > 0 { // a part of the next one is in the head
-			tail.Ends = slices.Clone(tail.Ends)
-			tail.Ends[0].Bytes -= n
-		}
+		head.Ends, tail.Ends, n = p.Ends[:count], p.Ends[count:], size
 	}
-	tail.From = head.To
+	head.Text, tail.Text, tail.From = p.Text[:n], p.Text[n:], head.To
 	return head, tail
 }
 
@@ -131,6 +121,9 @@ type Buffer struct {
 
 	files map[string]fileIdentity // by fragment
 
+	processed Positions // see trackProcessed
+	writes    bool      // SetProcessed was called
+
 	flow    flow
 	blocked func() // called regularly while Put waits; only the source's goroutine uses it
 }
@@ -146,7 +139,7 @@ type fileIdentity struct {
 func NewBuffer() *Buffer {
 	return &Buffer{
 		Most: maxBuffer, fragments: map[string]time.Time{}, files: map[string]fileIdentity{}, unread: map[string]int64{},
-		news: make(chan struct{}, 1), room: make(chan struct{}, 1),
+		processed: Positions{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1),
 	}
 }
 
@@ -172,6 +165,7 @@ func (b *Buffer) Put(ctx context.Context, p Piece) error {
 func (b *Buffer) put(p Piece) bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
+	b.fragments[p.Fragment] = time.Time{} // also while the piece waits for room
 	if b.bytes > 0 && b.bytes+p.size() > b.Most && !b.starved {
 		return false
 	}
@@ -179,7 +173,6 @@ func (b *Buffer) put(p Piece) bool {
 		b.starved = false
 		signal(b.news)
 	}
-	b.fragments[p.Fragment] = time.Time{}
 	b.bytes += p.size()
 	if !b.flow.measured {
 		b.flow.arrived += float64(p.size())
@@ -257,6 +250,19 @@ type Lost struct {
 	Missed int64
 	// Bad are the starts of the records that are too long.
 	Bad []*processor.BadRecord
+	// Notes are sentences for the job's log.
+	Notes []string
+}
+
+// maxNotes is how many notes may wait.
+const maxNotes = 100
+
+func (b *Buffer) note(sentence string) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	if len(b.lost.Notes) < maxNotes {
+		b.lost.Notes = append(b.lost.Notes, sentence)
+	}
 }
 
 // Miss counts records that were gone before they were read.

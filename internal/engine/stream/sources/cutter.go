@@ -24,6 +24,14 @@ type Text struct {
 	Columns []string
 	// WholeFiles asks a finite source of files for one piece per file.
 	WholeFiles bool
+	// Envelope names the columns that End.Envelope must have.
+	Envelope []string
+}
+
+// tooLong returns the start of a record that is too long.
+func (t *Text) tooLong(name string, at int64, record []byte) *processor.BadRecord {
+	reason := fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes)", t.MaxRecord)
+	return format.NewBadRecord(name, at, record[:min(len(record), api.MaxBadRecordBytes)], reason)
 }
 
 // cutter collects a fragment's text, and cuts it after the last whole record. It starts at a record,
@@ -57,8 +65,7 @@ func (c *cutter) add(more []byte) (records []byte, from int64) {
 		if size > 0 || int64(len(c.rest)) <= c.text.MaxRecord {
 			return c.take(size)
 		}
-		reason := fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes)", c.text.MaxRecord)
-		c.long = format.NewBadRecord(c.name, c.at, c.rest[:min(len(c.rest), api.MaxBadRecordBytes)], reason)
+		c.long = c.text.tooLong(c.name, c.at, c.rest)
 	}
 	return nil, c.at
 }

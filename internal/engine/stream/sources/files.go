@@ -177,6 +177,9 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 			if listed.IsZero() {
 				r.restMissing()
 			}
+			if listed.IsZero() && !f.Ends { // repeated runs often read files that are overwritten on purpose
+				r.noteTruncatedBefore()
+			}
 			listed = now
 		}
 		if text.WholeFiles {

@@ -2,9 +2,12 @@ package sources
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -21,7 +24,7 @@ import (
 )
 
 const (
-	// partitionsEvery is how often new partitions are looked for, and offsets are committed.
+	// partitionsEvery is how often new partitions are looked for.
 	partitionsEvery = 10 * time.Second
 	// fetchWait is how long a broker waits if it has no messages.
 	fetchWait = 500 * time.Millisecond
@@ -36,7 +39,7 @@ type Kafka struct {
 	Of *pb.Kafka
 	// Network holds the allowed addresses.
 	Network *network.Rules
-	// JSON means that messages are JSON, so newlines in them become spaces.
+	// JSON means that messages may be JSON, so the sample has each on one line.
 	JSON bool
 	// SkipGaps continues after unread messages were deleted.
 	SkipGaps bool
@@ -47,7 +50,7 @@ type Kafka struct {
 // partition names a fragment.
 func partition(topic string, number int32) string { return topic + "/" + strconv.Itoa(int(number)) }
 
-// Sample waits for the first messages of the topics.
+// Sample waits for the first messages of the topics. It reads all partitions, also in a job that shares a topic.
 func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.ConsumeTopics(k.Of.GetTopics()...), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 		kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes))
@@ -71,7 +74,7 @@ func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 		}
 		fetches.EachRecord(func(r *kgo.Record) {
 			if len(text) < sampled {
-				text = k.append(text, r.Value, '\n')
+				text = k.appendSample(text, r.Value)
 			}
 		})
 	}
@@ -84,7 +87,7 @@ func (k *Kafka) await(ctx context.Context, admin *kadm.Client) error {
 	for late := time.Now().Add(patience); ; {
 		topics, err := admin.ListTopics(ctx, k.Of.GetTopics()...)
 		if err == nil {
-			err = topics.Error()
+			err = cmp.Or(topics.Error(), k.checkPartitions(topics))
 		}
 		if !errors.Is(err, kerr.UnknownTopicOrPartition) || time.Now().After(late) {
 			return err
@@ -97,21 +100,39 @@ func (k *Kafka) await(ctx context.Context, admin *kadm.Client) error {
 	}
 }
 
-// append appends a message as a line.
-func (k *Kafka) append(text, value []byte, newline byte) []byte {
-	if len(value) == 0 {
+// appendSample appends a message to the sample.
+func (k *Kafka) appendSample(text, value []byte) []byte {
+	if value = bytes.TrimRight(value, "\r\n"); len(value) == 0 {
 		return text
 	}
-	start := len(text)
-	text = append(text, bytes.TrimRight(value, "\r\n")...)
 	if k.JSON {
-		for i := start; i < len(text); i++ {
-			if text[i] == '\n' || text[i] == '\r' {
-				text[i] = ' '
+		value = oneLine(value)
+	}
+	return append(append(text, value...), '\n')
+}
+
+// chosen drops the partitions that the job doesn't read, with their errors, from the result of a request.
+func (k *Kafka) chosen(offsets kadm.ListedOffsets, err error) (kadm.ListedOffsets, error) {
+	if wanted := k.Of.GetPartitions(); len(wanted) > 0 {
+		for _, partitions := range offsets {
+			maps.DeleteFunc(partitions, func(number int32, _ kadm.ListedOffset) bool {
+				return number >= 0 && !slices.Contains(wanted, uint32(number)) // -1 has the topic's error
+			})
+		}
+	}
+	return offsets, cmp.Or(err, offsets.Error())
+}
+
+// checkPartitions fails if the job names a partition that a topic lacks.
+func (k *Kafka) checkPartitions(topics kadm.TopicDetails) error {
+	for _, topic := range topics.Sorted() {
+		for _, number := range k.Of.GetPartitions() {
+			if n := len(topic.Partitions); int64(number) >= int64(n) {
+				return processor.Fatal("source.kafka.partitions has %d, but the partitions of the topic %s are 0 to %d", number, topic.Topic, n-1)
 			}
 		}
 	}
-	return append(text, newline)
+	return nil
 }
 
 // failed returns the first fetch error that doesn't come from the context.
@@ -124,7 +145,8 @@ func failed(fetches kgo.Fetches) error {
 	return nil
 }
 
-// Run follows the topics, including partitions that are added later.
+// Run follows the topics, including partitions that are added later. With a consumer group it ends the buffer
+// itself and returns only when ctx ends, because the last records are processed after they are read.
 func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
 	to.Hear(time.Now())
 	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
@@ -133,14 +155,26 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 		return err
 	}
 	defer client.Close()
-	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, heard: Positions{}, newline: text.Newline()}
+	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, heard: Positions{}, text: text}
+	if k.Of.GetGroup() == "" {
+		return r.run(ctx)
+	}
+	var committing sync.WaitGroup
+	defer committing.Wait()
+	committing.Go(func() { (&group{name: k.Of.GetGroup(), admin: r.admin, buffer: to}).run(ctx) })
+	err = r.run(ctx)
+	to.End(err)
+	return err
+}
+
+func (r *consumer) run(ctx context.Context) error {
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	for looked := (time.Time{}); ; {
 		if time.Since(looked) >= partitionsEvery {
-			if err := r.look(ctx); err != nil || k.Ends && r.ended() {
+			if err := r.look(ctx); err != nil || r.Ends && r.ended() {
 				return err
 			}
 			if looked.IsZero() {
@@ -149,7 +183,7 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 			looked = time.Now()
 		}
 		wait, cancel := context.WithTimeout(ctx, partitionsEvery)
-		fetches := client.PollFetches(wait)
+		fetches := r.client.PollFetches(wait)
 		cancel()
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
@@ -157,7 +191,7 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 		if err := failed(fetches); err != nil {
 			return err
 		}
-		if err := r.take(ctx, fetches); err != nil || k.Ends && r.ended() {
+		if err := r.take(ctx, fetches); err != nil || r.Ends && r.ended() {
 			return err
 		}
 	}
@@ -176,7 +210,8 @@ type consumer struct {
 
 	bytes, offsets float64 // of recent pieces
 
-	newline byte // ends each message
+	text    Text
+	scratch []byte // for an envelope
 
 	delivered sync.Map // by partition, the position after the messages that the buffer has got
 }
@@ -186,7 +221,7 @@ type consumer struct {
 func (r *consumer) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		asked := time.Now()
-		if ends, err := r.admin.ListCommittedOffsets(ctx, r.Of.GetTopics()...); err == nil && ends.Error() == nil {
+		if ends, err := r.chosen(r.admin.ListCommittedOffsets(ctx, r.Of.GetTopics()...)); err == nil {
 			r.hear(ends, asked)
 		}
 		select {
@@ -237,10 +272,7 @@ func (k *Kafka) Since(ctx context.Context, at time.Time) (Positions, error) {
 		return nil, err
 	}
 	defer client.Close()
-	first, err := kadm.NewClient(client).ListOffsetsAfterMilli(ctx, at.UnixMilli(), k.Of.GetTopics()...)
-	if err == nil {
-		err = first.Error()
-	}
+	first, err := k.chosen(kadm.NewClient(client).ListOffsetsAfterMilli(ctx, at.UnixMilli(), k.Of.GetTopics()...))
 	if err != nil {
 		return nil, k.unlisted(err)
 	}
@@ -253,16 +285,13 @@ func (k *Kafka) unlisted(err error) error {
 	return fmt.Errorf("list the partitions of %s: %w", strings.Join(k.Of.GetTopics(), ", "), err)
 }
 
-// look starts reading new partitions, and commits the offsets of the others to the group.
+// look starts reading new partitions.
 func (r *consumer) look(ctx context.Context) error {
-	starts, err := r.admin.ListStartOffsets(ctx, r.Of.GetTopics()...)
-	if err == nil {
-		err = starts.Error()
-	}
+	starts, err := r.chosen(r.admin.ListStartOffsets(ctx, r.Of.GetTopics()...))
 	if err != nil {
 		return r.unlisted(err)
 	}
-	ends, err := r.admin.ListCommittedOffsets(ctx, r.Of.GetTopics()...)
+	ends, err := r.chosen(r.admin.ListCommittedOffsets(ctx, r.Of.GetTopics()...))
 	if err != nil {
 		return r.unlisted(err)
 	}
@@ -270,12 +299,11 @@ func (r *consumer) look(ctx context.Context) error {
 		r.ends = Positions{}
 		ends.Each(func(o kadm.ListedOffset) { r.ends[partition(o.Topic, o.Partition)] = o.Offset })
 	}
-	added, offsets := map[string]map[int32]kgo.Offset{}, kadm.Offsets{}
+	added := map[string]map[int32]kgo.Offset{}
 	var gone error
 	starts.Each(func(o kadm.ListedOffset) {
 		name := partition(o.Topic, o.Partition)
-		if at, known := r.at[name]; known {
-			offsets.AddOffset(o.Topic, o.Partition, at, -1)
+		if _, known := r.at[name]; known {
 			return
 		}
 		at, known := r.from[name]
@@ -292,6 +320,7 @@ func (r *consumer) look(ctx context.Context) error {
 		}
 		added[o.Topic][o.Partition], r.at[name] = kgo.NewOffset().At(at), at
 		r.delivered.Store(name, at)
+		r.to.trackProcessed(name, at)
 		r.to.Expect(name)
 		if end, ok := ends.Lookup(o.Topic, o.Partition); ok && end.Offset <= at {
 			r.to.Rest(name)
@@ -301,10 +330,7 @@ func (r *consumer) look(ctx context.Context) error {
 		return gone
 	}
 	r.client.AddConsumePartitions(added)
-	if r.Of.GetGroup() != "" && len(offsets) > 0 {
-		_, err = r.admin.CommitOffsets(ctx, r.Of.GetGroup(), offsets)
-	}
-	return err
+	return nil
 }
 
 // weigh updates the mean size of recent messages.
@@ -329,17 +355,10 @@ func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 			}
 			piece.Text, piece.Ends = make([]byte, 0, size), make([]End, 0, n)
 			for _, m := range left[:n] {
-				r.at[name] = m.Offset + 1
-				if m.Attrs.IsControl() {
-					continue
-				}
-				before := len(piece.Text)
-				if piece.Text = r.append(piece.Text, m.Value, r.newline); len(m.Value) > 0 {
-					piece.Ends = append(piece.Ends, End{Bytes: len(piece.Text) - before, Position: m.Offset + 1})
-				}
+				r.add(&piece, m)
 			}
-			left = left[n:]
-			piece.To = r.at[name]
+			piece.To, left = left[n-1].Offset+1, left[n:]
+			r.at[name] = piece.To
 			r.weigh(&piece)
 			err = r.to.Put(ctx, piece)
 			r.delivered.Store(name, piece.To)

@@ -50,6 +50,8 @@ type tail struct {
 	grew     time.Time
 	gone     bool // it is no longer listed
 	replaced bool // by a file with the same key
+
+	truncated bool // see noteTruncated
 }
 
 // look finds new, renamed, replaced and deleted files.
@@ -81,6 +83,9 @@ func (r *tailer) look(ctx context.Context) error {
 			continue
 		}
 		size := file.size(fragment)
+		if old := r.known[now.key]; old != nil && old.key != key && placeOf(old.key) == placeOf(key) {
+			old.noteTruncated()
+		}
 		now.key, seen[key] = key, true
 		r.paths[fragment.GetPath()] = now
 		t := r.known[key]
@@ -95,6 +100,7 @@ func (r *tailer) look(ctx context.Context) error {
 			return err
 		}
 		if size < t.read || t.replaced || !follows {
+			t.noteTruncated()
 			t.abandon()
 			t = r.add(key, t.emptied+1, fragment)
 		}
@@ -239,6 +245,7 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 		return false, err
 	}
 	if !follows {
+		t.noteTruncated()
 		t.abandon()
 		t.replaced = true
 		return false, nil
@@ -256,6 +263,9 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 		return false, nil
 	}
 	if key, _, err := identify(t.file.File, r.files.Ends); err != nil || key != t.key { // it was truncated, and has grown since
+		if err == nil {
+			t.noteTruncated()
+		}
 		t.abandon()
 		return false, err
 	}
@@ -284,7 +294,7 @@ func (t *tail) more(file *content) (chunk []byte, follows bool, err error) {
 	before := int64(len(t.before))
 	chunk, err = file.read(t.read-before, before+min(chunkBytes, max(size-t.read, 0)))
 	chunk, follows = bytes.CutPrefix(chunk, t.before)
-	if file.unpack == nil && len(chunk) > 0 {
+	if follows && len(chunk) > 0 {
 		t.measure(size)
 	}
 	return chunk, follows, err

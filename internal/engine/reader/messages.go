@@ -1,0 +1,113 @@
+package reader
+
+import "errors"
+
+// ErrNotOneRecord is the error for a message of CSV or JSON that doesn't end where its first record ends.
+var ErrNotOneRecord = errors.New("the message is not exactly one record")
+
+// Message delimits a record that came from a topic. Its text may have any bytes, and a newline follows it.
+type Message = struct {
+	// Bytes is the message's length in the text, with that newline.
+	Bytes int
+	// Position is the message's offset plus one.
+	Position int64
+	// Envelope is a JSON object with the values of the Envelope columns; empty if the job reads none.
+	Envelope string
+}
+
+// Next removes the block's first record. It returns that record without its line end, and its place.
+func (b *Block) Next(d *Dialect) (record []byte, offset int64) {
+	if len(b.Messages) > 0 {
+		m := b.Messages[0]
+		record, b.Text, b.Messages = b.Text[:m.Bytes-1], b.Text[m.Bytes:], b.Messages[1:]
+		return record, m.Position - 1
+	}
+	size := d.End(b.Text, true)
+	record, offset = TrimLineEnd(b.Text[:size]), b.Offset
+	b.Text, b.Offset, b.masks = b.Text[size:], b.OffsetOf(size), nil
+	return record, offset
+}
+
+// addMessages adds some of a block's messages, and returns the rest. The rows first get their places in the
+// block, which then lead to their messages.
+func (d *Decoder) addMessages(block Block) (rest Block) {
+	rows, bad := len(d.batch.offsets), len(d.batch.Bad)
+	used := d.addValues(Block{Text: block.Text, Messages: block.Messages})
+	cursor := messageCursor{rest: block.Messages}
+	for i := bad; i < len(d.batch.Bad); i++ {
+		d.batch.Bad[i].Offset = cursor.seek(d.batch.Bad[i].Offset)[0].Position - 1
+	}
+	cursor = messageCursor{rest: block.Messages}
+	for row := rows; row < len(d.batch.offsets); row++ {
+		m := &cursor.seek(d.batch.offsets[row])[0]
+		d.batch.offsets[row] = m.Position - 1
+		if d.envelopes.fields != nil {
+			d.addEnvelope(m.Envelope, row)
+		}
+	}
+	return Block{Text: block.Text[used:], Messages: cursor.seek(int64(used))}
+}
+
+// addValues adds the text of messages, and returns how many bytes it has used.
+func (d *Decoder) addValues(block Block) (used int) {
+	if d.options.Format == Lines {
+		return d.addLines(block)
+	}
+	for rest := block.Messages; len(rest) > 0 && d.room() > 0; rest = rest[1:] {
+		end := used
+		for ; len(rest) > 0 && d.options.End(block.Text[end:end+rest[0].Bytes], false) == rest[0].Bytes; rest = rest[1:] {
+			end += rest[0].Bytes
+		}
+		if end > used {
+			used += d.addText(Block{Text: block.Text[used:end], Offset: int64(used)})
+		}
+		if used < end || len(rest) == 0 || d.room() <= 0 {
+			break
+		}
+		used += rest[0].Bytes
+		d.reject(block, end, used, ErrNotOneRecord)
+	}
+	return used
+}
+
+// messageCursor finds the messages at ascending places of a block.
+type messageCursor struct {
+	rest []Message
+	at   int64 // the place of rest[0]
+}
+
+// seek returns the messages from the one that holds a place.
+func (c *messageCursor) seek(place int64) []Message {
+	for len(c.rest) > 0 && c.at+int64(c.rest[0].Bytes) <= place {
+		c.at, c.rest = c.at+int64(c.rest[0].Bytes), c.rest[1:]
+	}
+	return c.rest
+}
+
+// prepareEnvelopes connects the Envelope columns, if there are any, to the fields of envelopes.
+func (d *Decoder) prepareEnvelopes() {
+	var nodes []*jsonNode
+	for _, b := range d.builders {
+		if b.column.Source == Envelope {
+			nodes = append(nodes, newJSONNode(b, b, b.column.Key))
+		}
+	}
+	if nodes != nil {
+		d.envelopes.fields = newJSONObject(nodes, nil, false)
+	}
+}
+
+// addEnvelope fills a row's Envelope columns. They are NULL if the envelope is empty or malformed.
+func (d *Decoder) addEnvelope(envelope string, row int) {
+	s := &d.envelopes
+	s.text = append(s.text[:0], envelope...)
+	if s.begin(0); s.peek(0) == '{' && s.object(s.fields, 0, row) != failed && s.misfits == nil {
+		return
+	}
+	for _, b := range d.builders {
+		if b.column.Source == Envelope {
+			b.truncate(row)
+			b.appendNull()
+		}
+	}
+}

@@ -1,0 +1,70 @@
+package stream
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// envelopeColumns returns the names of the columns of format.EnvelopeColumns that the first step reads.
+func envelopeColumns(plan *pb.StreamStep) (names []string) {
+	steps := slices.Concat(plan.GetRows(), plan.GetPartial())
+	for _, c := range format.EnvelopeColumns() {
+		if len(steps) > 0 && format.Find(steps[0].GetSql().GetColumns(), c.GetName()) != nil {
+			names = append(names, c.GetName())
+		}
+	}
+	return names
+}
+
+// messagePart describes a piece of messages to the first step.
+func messagePart(p sources.Piece, of *pb.Source) processor.Part {
+	var err error
+	if of.GetEncoding() != "" {
+		p, err = decodeMessages(p, of)
+	}
+	return processor.Part{
+		Name: p.Name, Given: p.Name, Offset: p.From, Bytes: int64(len(p.Text)), Fields: p.Columns, Messages: p.Ends,
+		Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(p.Text)), err },
+	}
+}
+
+// halveMessages is halves for one piece of messages. A single message gets its own offset as its position.
+func halveMessages(p sources.Piece) (first, second []sources.Piece) {
+	size := 0
+	for _, end := range p.Ends[:len(p.Ends)/2] {
+		size += end.Bytes
+	}
+	if size == 0 {
+		p.From = p.Ends[0].Position - 1
+		return []sources.Piece{p}, nil
+	}
+	head, tail := p.Cut(size)
+	return []sources.Piece{head}, []sources.Piece{tail}
+}
+
+// decodeMessages converts each message to UTF-8, which changes its length.
+func decodeMessages(p sources.Piece, of *pb.Source) (sources.Piece, error) {
+	var text bytes.Buffer
+	rest, ends := p.Text, slices.Clone(p.Ends)
+	for i, end := range ends {
+		message, err := source.Decoded(bytes.NewReader(rest[:end.Bytes]), of)
+		if err != nil {
+			return p, err
+		}
+		size, err := text.ReadFrom(message)
+		if err != nil {
+			return p, err
+		}
+		rest, ends[i].Bytes = rest[end.Bytes:], int(size)
+	}
+	p.Text, p.Ends = text.Bytes(), ends
+	return p, nil
+}

@@ -1,0 +1,100 @@
+package sources
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"path"
+	"strconv"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+)
+
+const (
+	// groupEvery is how often a consumer group gets the offsets, if they have changed.
+	groupEvery = time.Second
+	// renewEvery is how often it gets unchanged offsets, which Kafka would otherwise delete.
+	renewEvery = time.Minute
+	// lastCommitWait is how long a stream that ends waits for the group to take its offsets.
+	lastCommitWait = 3 * time.Second
+)
+
+// SetProcessed notes that the records before some positions are processed.
+func (b *Buffer) SetProcessed(positions Positions) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	for fragment := range b.processed {
+		b.processed[fragment] = max(b.processed[fragment], positions[fragment])
+	}
+	b.writes = true
+}
+
+// trackProcessed asks for the processed position of a fragment, which is read from a position.
+func (b *Buffer) trackProcessed(fragment string, from int64) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.processed[fragment] = from
+}
+
+// processedPositions returns nil before the first call of SetProcessed, because the job may only be preparing to
+// replace another. Pieces without records, such as the end of a transaction, need no processing.
+func (b *Buffer) processedPositions() Positions {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	if !b.writes {
+		return nil
+	}
+	for _, p := range b.pieces {
+		if at, tracked := b.processed[p.Fragment]; tracked && at == p.From && p.size() == 0 {
+			b.processed[p.Fragment] = p.To
+		}
+	}
+	return maps.Clone(b.processed)
+}
+
+// group copies the processed positions to a consumer group, for lag monitors. Its failures don't stop the job.
+type group struct {
+	name   string
+	admin  *kadm.Client
+	buffer *Buffer
+
+	sent    Positions
+	sentAt  time.Time
+	failing bool
+}
+
+// run commits offsets until ctx ends, and then once more.
+func (g *group) run(ctx context.Context) {
+	for {
+		select {
+		case <-time.After(groupEvery):
+			g.commit(ctx)
+		case <-ctx.Done():
+			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastCommitWait)
+			defer cancel()
+			g.commit(last)
+			return
+		}
+	}
+}
+
+func (g *group) commit(ctx context.Context) {
+	positions := g.buffer.processedPositions()
+	if len(positions) == 0 || maps.Equal(positions, g.sent) && time.Since(g.sentAt) < renewEvery {
+		return
+	}
+	offsets := kadm.Offsets{}
+	for name, at := range positions {
+		number, _ := strconv.ParseInt(path.Base(name), 10, 32) // see partition
+		offsets.AddOffset(path.Dir(name), int32(number), at, -1)
+	}
+	answers, err := g.admin.CommitOffsets(ctx, g.name, offsets)
+	if err = cmp.Or(err, answers.Error()); err == nil {
+		g.sent, g.sentAt = positions, time.Now()
+	} else if !g.failing {
+		g.buffer.note(fmt.Sprintf("the consumer group %s gets no offsets: %v (check that the user may commit to it, and that it has no consumers)", g.name, err))
+	}
+	g.failing = err != nil
+}

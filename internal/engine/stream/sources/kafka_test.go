@@ -1,0 +1,181 @@
+package sources
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// topic is the topic t with two partitions, in virtual time.
+type topic struct {
+	*testing.T
+	source *Kafka
+	client *kgo.Client
+	buffer *Buffer
+}
+
+func withTopic(t *testing.T, test func(*topic)) {
+	synctest.Test(t, func(t *testing.T) {
+		virtual, dial := &kfake.VirtualNetwork{}, kafka.Dial
+		k := &topic{T: t, buffer: NewBuffer()}
+		broker, err := kfake.NewCluster(kfake.Ports(9092), kfake.ListenFn(virtual.Listen), kfake.SeedTopics(2, "t"))
+		k.check(err)
+		defer broker.Close()
+		kafka.Dial = virtual.DialContext
+		defer func() { kafka.Dial = dial }()
+		k.source = &Kafka{Of: &pb.Kafka{Brokers: broker.ListenAddrs(), Topics: []string{"t"}}, Ends: true}
+		k.client, err = kafka.Connect(t.Context(), nil, k.source.Of, kgo.DefaultProduceTopic("t"), kgo.RecordPartitioner(kgo.ManualPartitioner()))
+		k.check(err)
+		defer k.client.Close()
+		test(k)
+	})
+}
+
+func (k *topic) check(err error) {
+	if k.Helper(); err != nil {
+		k.Fatal(err)
+	}
+}
+
+func (k *topic) produce(values ...string) {
+	var messages []*kgo.Record
+	for _, value := range values {
+		messages = append(messages, &kgo.Record{Value: []byte(value)})
+	}
+	k.check(k.client.ProduceSync(k.Context(), messages...).FirstErr())
+}
+
+// start reads lines in the background.
+func (k *topic) start() (stop func()) {
+	ctx, cancel := context.WithCancel(k.Context())
+	var running sync.WaitGroup
+	running.Go(func() { k.buffer.End(k.source.Run(ctx, Text{Dialect: reader.Dialect{MaxRecord: 100}}, nil, k.buffer)) })
+	return func() { cancel(); running.Wait() }
+}
+
+// rows returns some columns of the topic as JSON lines, and the offsets of the bad records.
+func (k *topic) rows(f pb.Format, columns ...*pb.Column) (rows string, bad []int64) {
+	in := processor.Input{Format: f, MaxRecordBytes: 100, Columns: []*pb.Column{{Name: "line"}}}
+	dialect, err := format.DialectOf(in)
+	k.check(err)
+	k.check(k.source.Run(k.Context(), Text{Dialect: *dialect, Envelope: format.NamesOf(format.EnvelopeColumns())}, nil, k.buffer))
+	for _, p := range k.buffer.Take(1<<30, time.Now(), nil) {
+		open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(p.Text)), nil }
+		in.Parts = append(in.Parts, processor.Part{Messages: p.Ends, Open: open})
+	}
+	skip := func(r *processor.BadRecord) error { bad = append(bad, r.Offset); return nil }
+	for batch, err := range format.Read(k.Context(), in, format.Request{Columns: columns, Skip: skip}) {
+		k.check(err)
+		rows += string(format.JSONLines(batch))
+	}
+	for _, r := range k.buffer.Lost().Bad {
+		bad = append(bad, r.Offset)
+	}
+	return strings.ReplaceAll(rows, "\n", ""), bad
+}
+
+func TestAMessageIsOneRecord(t *testing.T) {
+	for f, c := range map[pb.Format]struct {
+		messages []string
+		rows     string
+		bad      []int64
+	}{
+		pb.Format_FORMAT_LINES: {
+			[]string{"Error: x\n  at a\r\n", "\xff\nb", strings.Repeat("x", 101), ""},
+			`{"line":"Error: x\n  at a\r\n","kafka_offset":0}{"line":"","kafka_offset":3}`, []int64{1, 2},
+		},
+		pb.Format_FORMAT_JSON: {
+			[]string{"{\n\"line\": \"a\"\n}\n", "{\"line\":\"b\nc\"}", "{", "", "{}\n{}", `{"line":"d"}`},
+			`{"line":"a","kafka_offset":0}{"line":"d","kafka_offset":5}`, []int64{1, 2, 4},
+		},
+		pb.Format_FORMAT_CSV: {
+			[]string{`"open`, "\"a\nb\"", "c\nd", "e,f", "g\r\n"},
+			`{"line":"a\nb","kafka_offset":1}{"line":"g","kafka_offset":4}`, []int64{0, 2, 3},
+		},
+	} {
+		withTopic(t, func(k *topic) {
+			k.produce(c.messages...)
+			rows, bad := k.rows(f, &pb.Column{Name: "line"}, &pb.Column{Name: format.KafkaOffset, Type: "BIGINT"})
+			if rows != c.rows || !slices.Equal(bad, c.bad) {
+				k.Errorf("%s: got %s and bad records at %d, want %s and %d", f, rows, bad, c.rows, c.bad)
+			}
+		})
+	}
+}
+
+func TestEnvelopesOfAChosenPartition(t *testing.T) {
+	withTopic(t, func(k *topic) {
+		k.produce("in the other partition")
+		at, value := time.UnixMilli(1500), []byte("v")
+		headers := []kgo.RecordHeader{{Key: "a", Value: []byte("old")}, {Key: "b"}, {Key: "a", Value: []byte("\"é\n")}}
+		k.check(k.client.ProduceSync(k.Context(),
+			&kgo.Record{Partition: 1, Timestamp: at, Key: []byte("\xff1"), Value: value, Headers: headers},
+			&kgo.Record{Partition: 1, Timestamp: at, Key: []byte("a tombstone")},
+			&kgo.Record{Partition: 1, Timestamp: at, Value: value}).FirstErr())
+		k.source.Of.Partitions = []uint32{1}
+		const same = `"kafka_time":"1970-01-01 00:00:01.5+00","kafka_topic":"t","kafka_partition":1,`
+		want := `{"kafka_key":"\\xFF\\x31",` + same + `"kafka_offset":0,"kafka_headers":{"b":null,"a":"\"é\n"}}` +
+			`{"kafka_key":null,` + same + `"kafka_offset":2,"kafka_headers":{}}`
+		if rows, _ := k.rows(pb.Format_FORMAT_LINES, format.EnvelopeColumns()...); rows != want {
+			k.Errorf("got %s\nwant %s", rows, want)
+		}
+		k.source.Of.Partitions = []uint32{2}
+		if _, _, err := k.source.Sample(k.Context()); err == nil || !strings.Contains(err.Error(), "are 0 to 1") {
+			k.Errorf("a partition that doesn't exist: %v", err)
+		}
+	})
+}
+
+func TestAGroupGetsTheOffsetsOfProcessedRecords(t *testing.T) {
+	withTopic(t, func(k *topic) {
+		wantOffset := func(want int64) {
+			k.Helper()
+			<-time.After(2 * partitionsEvery)
+			offsets, err := kadm.NewClient(k.client).FetchOffsets(k.Context(), "g")
+			if got, _ := offsets.Lookup("t", 0); got.At != want {
+				k.Errorf("got the offset %d, want %d: %v", got.At, want, err)
+			}
+		}
+		k.produce("a", "b", "c")
+		k.source.Of.Group = "g"
+		stop := k.start()
+		wantOffset(0)
+		k.buffer.SetProcessed(Positions{"t/0": 1})
+		wantOffset(1)
+		k.buffer.SetProcessed(Positions{"t/0": 3})
+		stop()
+		wantOffset(3)
+	})
+}
+
+func TestMessagesArriveUnderBackpressure(t *testing.T) {
+	withTopic(t, func(k *topic) {
+		k.source.Ends, k.buffer.Most = false, 1
+		k.produce("abc", "abc")
+		defer k.start()()
+		for range 10 {
+			<-time.After(time.Second)
+			k.produce("abc")
+		}
+		<-time.After(time.Second)
+		if arrived, backlog := k.buffer.Flow(); arrived != 40 || backlog != 48 {
+			k.Errorf("%d bytes arrived and %d wait, want 40 and 48", arrived, backlog)
+		}
+	})
+}

@@ -1,0 +1,52 @@
+package sources
+
+import (
+	"os"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestATruncatedFileIsReadAgainWithANote(t *testing.T) {
+	for _, text := range []string{"a\n", "x\n", "a\nlonger-than-before\n", "x\nb\nhalf\n"} {
+		synctest.Test(t, func(t *testing.T) {
+			f := follow(t, t.TempDir(), nil)
+			wantNote := func(part string) {
+				t.Helper()
+				<-time.After(3 * listEvery)
+				if notes := f.buffer.Lost().Notes; len(notes) != 1 || !strings.Contains(notes[0], part) {
+					t.Errorf("%q: got the notes %q, want one with %q", text, notes, part)
+				}
+			}
+			f.write("app.log", 0, "a\nb\nhal")
+			f.gives("a", "b")
+			synctest.Wait()
+			f.write("app.log", os.O_TRUNC, text)
+			f.gives(strings.Fields(text)...)
+			wantNote("at least 3 unread bytes are lost")
+
+			f.stop()
+			f.write("app.log", os.O_TRUNC, "y\n")
+			f = follow(t, f.folder, f.at)
+			f.gives("y")
+			wantNote("may be lost")
+		})
+	}
+}
+
+func TestAFileGrowsUnderBackpressure(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, text := follow(t, t.TempDir(), nil), strings.Repeat("1234567\n", chunkBytes/8)
+		const chunks = maxBuffer/chunkBytes + 3
+		for range chunks {
+			synctest.Wait()
+			f.write("app.log", os.O_APPEND, text)
+			<-time.After(2 * listEvery)
+		}
+		// The backlog lacks the chunk that waits for room.
+		if arrived, backlog := f.buffer.Flow(); arrived != chunks*chunkBytes || backlog != arrived-chunkBytes {
+			t.Errorf("%d bytes arrived and %d wait, of %d", arrived, backlog, chunks*chunkBytes)
+		}
+	})
+}

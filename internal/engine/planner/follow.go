@@ -1,7 +1,6 @@
 package planner
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -16,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
@@ -188,9 +188,11 @@ type followed struct {
 func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivation) error {
 	switch {
 	case b.isOneBatch():
-		return processor.Fatal("stage %s: in a stream, a stage can filter and change the groups of an earlier query, but not group them again", b.name)
+		return processor.Fatal("stage %s: in a stream, only the rows of one window can be ranked or grouped again: "+
+			"the stage before must be a query that selects its time_bucket or time_buckets", b.name)
 	case d.Groups == nil:
-		return processor.Fatal("the query needs the complete input (%s), but a stream never ends: group by time, as in GROUP BY time_bucket(INTERVAL '1 minute', ts), without a LIMIT", d.Reason)
+		return processor.Fatal("the query needs the complete input (%s), but a stream never ends: "+
+			"each GROUP BY and PARTITION BY needs the same window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT", d.Reason)
 	case d.Groups.Window == nil && d.Kind == derive.One:
 		return processor.Fatal("%s: in a stream, it needs a time window: GROUP BY time_bucket(INTERVAL '1 minute', ts)", d.Reason)
 	}
@@ -211,11 +213,53 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 		return err
 	}
 	b.groups = d.Groups
-	if w := b.groups.Window; w != nil {
-		b.addTime(w)
+	w := b.groups.Window
+	if w == nil {
+		return b.addState(d)
 	}
+	if w.Start == derive.SessionColumn && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
+		return processor.Fatal("sessions can still merge while they are open, and a stream retracts no rows: leave out --results changes")
+	}
+	b.addTime(w)
+	if err := b.addState(d); err != nil {
+		return err
+	}
+	return b.passWindow(w.Keyed)
+}
+
+// addWithin adds a query over the rows of whole windows.
+func (b *builder) addWithin(ctx context.Context, s *pb.Stage, d *derive.Derivation) error {
+	keyed, err := d.Within(ctx, b.queries, b.flow.window)
+	if err != nil {
+		return b.queryError(s, err)
+	}
+	if err := b.answer(d.Whole, d.BatchColumns, d, ""); err != nil {
+		return err
+	}
+	keyed.Ranks = keyed.Groupings > 0 // an earlier stage has grouped the rows
+	return b.passWindow(keyed)
+}
+
+// passWindow tells the next stage which column of a query's answer is the window.
+func (b *builder) passWindow(keyed bound.Keyed) error {
+	if keyed.Ranks && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
+		return processor.Fatal("a window's rows can be ranked or grouped again only when it has closed: leave out --results changes")
+	}
+	if keyed.Column >= 0 {
+		b.flow.window = b.flow.columns[keyed.Column].GetName()
+	}
+	return nil
+}
+
+// keepsPartials reports whether the state of a stream's query is partials. Otherwise it is records.
+func keepsPartials(d *derive.Derivation) bool {
+	return d.Kind == derive.PartialMerge && (d.Groups.Window == nil || d.Groups.Window.Start != "")
+}
+
+// addState adds the steps from rows to the state, and from the state to results.
+func (b *builder) addState(d *derive.Derivation) error {
 	b.timed = len(b.open().GetSteps())
-	if d.Kind == derive.PartialMerge {
+	if keepsPartials(d) {
 		b.kept = d.PartialColumns
 		return b.addSplit(d)
 	}
@@ -244,7 +288,11 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 	if b.spec.GetFollow().GetKeepLate() || d.Groups.Window == nil {
 		return d, nil
 	}
-	dropped, err := derive.Droppable(ctx, b.queries, cmp.Or(d.Partial, d.Whole), b.inputTable(d.BatchColumns))
+	query := d.Whole
+	if keepsPartials(d) {
+		query = d.Partial
+	}
+	dropped, err := derive.Droppable(ctx, b.queries, query, b.inputTable(d.BatchColumns))
 	unread := func(c *pb.Column) bool { return slices.Contains(dropped, c.GetName()) }
 	narrow := *d // d may be shared
 	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)

@@ -62,6 +62,9 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	for _, name := range d.PerBatch {
 		b.plan.Notes = append(b.plan.Notes, "stage "+b.name+": "+name+"() is evaluated again for each batch and each retry")
 	}
+	if b.flow.window != "" && !d.PerMicroBatch {
+		return b.addWithin(ctx, s, d)
+	}
 	if b.spec.GetFollow() != nil && d.Kind != derive.Direct {
 		return b.addEndless(ctx, s, d)
 	}

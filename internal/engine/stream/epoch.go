@@ -190,7 +190,10 @@ func (e *epoch) run(pieces []sources.Piece) (err error) {
 	rows := e.made
 	defer rows.Release()
 	e.made = streaming.Results{}
-	return e.through(e.partial, records(rows.Records), &e.made)
+	if err = e.through(e.partial, records(rows.Records), &e.made); err == nil && hops(e.plan) {
+		e.made.Records = openHops(e.made.Records, max(e.Ended, e.Since))
+	}
+	return err
 }
 
 // timed makes the rows of each fragment and drops the late ones. Each fragment has its own
@@ -334,6 +337,9 @@ func (e *epoch) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err e
 				e.late++
 				err = errors.Join(err, e.setLate(of, batch.NewSlice(i, i+1), start))
 			}
+			if hops(e.plan) { // its later windows may be open
+				continue
+			}
 			if i > from {
 				left = append(left, batch.NewSlice(from, i))
 			}
@@ -424,7 +430,7 @@ func (l *lease) endEach(start int64, idle bool) error {
 
 // endEmpty closes the empty windows before a window's start.
 func (l *lease) endEmpty(before int64) error {
-	last, err := l.kept.window(l.ctx, before-1)
+	last, err := l.kept.previous(l.ctx, before)
 	if err != nil || l.Ended == clock.Never || clock.Micros(last) < l.Ended {
 		return err
 	}

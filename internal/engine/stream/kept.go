@@ -174,6 +174,9 @@ func (k *kept) start(ctx context.Context, extreme string, before int64) (start i
 		start, found = k.startOfGroups(extreme, before)
 		return start, found, nil
 	}
+	if err := k.joinSessions(ctx); err != nil {
+		return 0, false, err
+	}
 	return k.number(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, k.plan.GetWindow().GetStart(), before))
 }
 
@@ -196,6 +199,9 @@ func (k *kept) drop(ctx context.Context, before int64) error {
 		k.groups.Drop(before)
 		k.rows = k.groups.Size().Rows
 		return nil
+	}
+	if err := k.joinSessions(ctx); err != nil {
+		return err
 	}
 	return k.replace(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", k.plan.GetWindow().GetStart(), before))
 }

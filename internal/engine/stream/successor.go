@@ -69,7 +69,9 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 		if m.Window == k.Window {
 			to.Ended = m.Ended
 		}
-		k.Since = max(k.Since, to.Ended)
+		if !hasSessions(k.plan) { // an open session may have begun at any time
+			k.Since = max(k.Since, to.Ended)
+		}
 	}
 	next.Epoch, next.Positions, next.Ended = m.Epoch, m.Positions, to.Ended
 	if k.kept == nil || m.Over { // there is no state to rebuild

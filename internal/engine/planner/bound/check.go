@@ -43,6 +43,8 @@ type checker struct {
 	choice Choice
 	// equal has, for each column of the hash key, the columns that are known to be equal in its type.
 	equal []classes
+	// isComplete reports whether a batch has all rows of each group, apart from the choice; it may be nil.
+	isComplete func(o *operator, group []columnID) bool
 }
 
 // ErrUnread is the reason for a query that names a table, and has no need to scan it.
@@ -63,7 +65,11 @@ func (p *Plan) Check(choice Choice) error {
 		}
 		c.equal = append(c.equal, equal)
 	}
-	shares, err := c.shares(p.root)
+	return c.check()
+}
+
+func (c *checker) check() error {
+	shares, err := c.shares(c.root)
 	switch {
 	case err == nil && len(shares) == 0:
 		return ErrUnread
@@ -117,7 +123,7 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 		return nil, err
 	case len(shares) == 0 && c.varies(o) != "":
 		return nil, fmt.Errorf("%s %w", c.varies(o), ErrVaries)
-	case len(shares) > 0 && slices.ContainsFunc(o.groups, func(group []columnID) bool { return len(shares) > 1 || !c.within(shares[0], group) }):
+	case len(shares) > 0 && slices.ContainsFunc(o.groups, func(group []columnID) bool { return len(shares) > 1 || !c.within(o, shares[0], group) }):
 		return nil, errors.New(groupers[o.name] + " needs all records at once")
 	}
 	return shares, nil
@@ -178,7 +184,10 @@ func (c *checker) each(s share, holds func(i int) bool) bool {
 }
 
 // within reports whether rows that agree in a group of columns have the same key.
-func (c *checker) within(s share, group []columnID) bool {
+func (c *checker) within(o *operator, s share, group []columnID) bool {
+	if c.isComplete != nil {
+		return c.isComplete(o, group)
+	}
 	return c.each(s, func(i int) bool {
 		return slices.ContainsFunc(group, func(id columnID) bool { return c.equal[i].same(id, s[i]) })
 	})

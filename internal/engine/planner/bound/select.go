@@ -229,12 +229,6 @@ func (s *Select) IsKey(column int) bool {
 	return column < len(s.plan.root.out) && slices.Contains(s.aggregate.keys, s.plan.root.out[column])
 }
 
-// GroupsBy reports whether a SELECT has a key that is computed from a table's row like the first column of
-// another query, which reads only that table.
-func (s *Select) GroupsBy(table int, other *Plan) bool {
-	return slices.Contains(s.plan.meaningsOver(table).ofColumns(s.aggregate.keys), other.meaningsOver(0).ofColumn(other.root.out[0]))
-}
-
 // IsPlain reports whether a query and its subqueries only filter, project and join.
 func (p *Plan) IsPlain() bool {
 	return !p.root.has(func(o *operator) bool { return len(o.groups) > 0 || o.combines == union })

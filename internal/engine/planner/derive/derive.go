@@ -105,7 +105,7 @@ type Derivation struct {
 	PerMicroBatch bool
 	// PerBatch names the query's functions whose values differ from batch to batch, such as random.
 	PerBatch []string
-	// Groups is set if the input is a stream, and each group's row depends only on its own records.
+	// Groups is set if the input is a stream, and each row depends only on the records of one group or window.
 	Groups *Groups
 	// OnlySelects means that Whole only selects the columns of `batch` that ResultColumns name.
 	OnlySelects bool
@@ -182,6 +182,8 @@ type deriver struct {
 	in      Table
 	virtual []*pb.Column // that the query names
 	columns []*pb.Column // the input's, and then the virtual ones
+	// windowed means that the merge of a stream gets whole windows.
+	windowed bool
 	// relations are the tables of a query that is being spread, by the lower-case names that it has for them.
 	relations map[string]*Relation
 }
@@ -263,10 +265,20 @@ func (d *deriver) stages(ctx context.Context, query string, root node, inputs in
 	}
 	renamed := d.nameAsWritten(result, written)
 	var groups *Groups
-	if d.in.Endless && inputs == 1 {
-		if groups, err = d.groups(ctx, root); err != nil {
+	switch endless, timed := d.in.Endless && inputs > 0, anywhere(root, isTimeKey); {
+	case endless:
+		if err := d.checkEndless(ctx, root, inputs); err != nil {
 			return nil, err
+		} else if timed {
+			return d.splitTimeKey(ctx, root, result)
 		}
+		groups, err = d.groups(ctx, root)
+		d.windowed = groups != nil && groups.Window != nil
+	case timed:
+		err = d.expandTimeKeys(ctx, root)
+	}
+	if err != nil {
+		return nil, err
 	}
 	whole, err := printOne(ctx, d.q, overBatch(copyOf(root)))
 	if err != nil {

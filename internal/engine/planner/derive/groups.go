@@ -78,9 +78,9 @@ func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column
 // checkGroups returns why a SELECT that aggregates can't be split; nil if it may be.
 func (d *deriver) checkGroups(s *spot, columns int) error {
 	switch n := s.target; {
-	case d.in.Endless && s.bound.HasSets():
+	case d.in.Endless && !d.windowed && s.bound.HasSets():
 		return unsplittable("grouping sets need all records at once")
-	case d.in.Endless && s.bound.Windows:
+	case d.in.Endless && !d.windowed && s.bound.Windows:
 		return unsplittable("a window function needs all records at once")
 	case len(list(n, "select_list")) != columns || contains([]any{n["select_list"], n["having"]}, isClass("STAR")):
 		return unsplittable("it selects aggregates without listing its other columns")

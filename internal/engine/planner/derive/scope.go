@@ -1,6 +1,7 @@
 package derive
 
 import (
+	"maps"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -13,6 +14,8 @@ type scope struct {
 	base map[string]bool
 	// tables are the names of the FROM's tables. Shared are the columns that several of them may have.
 	tables, shared map[string]bool
+	// ambiguous are the shared columns that no join unites.
+	ambiguous map[string]bool
 	// items is the select list. Aliases has their indexes by lower-case alias.
 	items   []node
 	aliases map[string]int
@@ -24,6 +27,7 @@ func newScope(n node, base []*pb.Column) *scope {
 		name := fold(c.GetName())
 		s.shared[name], s.base[name] = s.base[name], true
 	}
+	s.ambiguous = maps.Clone(s.shared)
 	if from := child(n, "from_table"); kind(from) != "JOIN" || !anywhere(from, isNatural) {
 		s.addTables(from)
 	}

@@ -1,6 +1,7 @@
 package derive
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,8 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
-// Groups describes a query that has one row for each group, computed from that group's records
-// alone. A stream can answer it group by group.
+// Groups describes a query that a stream can answer group by group, or window by window.
 type Groups struct {
 	// Keys is how many of a partial's first columns identify its group.
 	Keys int
@@ -23,39 +23,134 @@ type Groups struct {
 type Window struct {
 	// Time is the time of a record, and In the start of its window: expressions over `batch`.
 	Time, In string
-	// Start is the start of a partial's window: an expression over the partial's columns.
+	// Start is the start of a partial's window: an expression over the partial's columns. It is empty
+	// if the query has no partials of groups.
 	Start string
 	// Of is a query for the start of the window that its parameter is in.
 	Of string
 	// ReadsClock means that Of depends on the time of planning.
 	ReadsClock bool
+	// Keyed says what the query does within a window.
+	bound.Keyed
 }
 
-// groups returns the groups of a query over input; nil if a row may depend on several groups. It refuses a
-// subquery that must run only once.
-func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
+// checkEndless refuses a stream's query that reads input twice, or that has a subquery which must run only once.
+func (d *deriver) checkEndless(ctx context.Context, root node, inputs int) error {
 	plan, err := d.boundPlan(ctx, root)
-	if err != nil {
-		return nil, ctx.Err()
+	if inputs > 1 || err == nil && plan.Rescans(inputNumber(root)) {
+		return refuse("the query reads the stream twice, but a stream can be joined only with tables: compare the rows of one window with QUALIFY " +
+			"or with aggregates that have a FILTER, or save the stream to files and join them in a job that ends")
+	} else if err != nil {
+		return ctx.Err()
 	}
 	if err := plan.CheckSplit(inputNumber(root)); errors.Is(err, bound.ErrVaries) {
-		return nil, refuse("%v, and a stream can't compute a subquery only once: save the subquery's result in a file, and read that", err)
+		return refuse("%v, and a stream can't compute a subquery only once: save the subquery's result in a file, and read that", err)
 	}
-	s := rootSpot(root, plan)
-	if s.bound.Records == nil || s.bound.Records.CheckSplit(inputNumber(root)) != nil || combinesGroups(s.bound) {
-		return nil, nil
-	}
-	g, err := d.newGrouping(ctx, s)
-	if err != nil {
+	return nil
+}
+
+// refuseAcrossWindows returns the refusal for an error of keyedBy.
+func refuseAcrossWindows(err error) error {
+	return refuse("%v, but a stream has one window at a time: put the window into each GROUP BY and PARTITION BY, "+
+		"and for a LIMIT write QUALIFY row_number() OVER (PARTITION BY the window ORDER BY …) <= 10", err)
+}
+
+// groups returns the groups of a query over input; nil if a row may depend on all records.
+func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
+	plan, err := d.boundPlan(ctx, root)
+	if err != nil || plan.CheckSplit(inputNumber(root)) == nil {
 		return nil, ctx.Err()
 	}
-	groups := &Groups{Keys: len(g.keys)}
-	for i, key := range g.keys {
-		if groups.Window, err = g.window(ctx, key, keyName(i)); groups.Window != nil || err != nil {
-			break
+	var keys []node
+	var ofKeys node // the query for the keys of the first GROUP BY
+	s, err := d.findSpot(ctx, root, plan)
+	if err == nil && s.bound.Records != nil {
+		g, err := d.newGrouping(ctx, s)
+		if err != nil {
+			return nil, ctx.Err()
+		}
+		keys, ofKeys = g.keys, g.selecting(g.keys)
+	}
+	var refused error
+	for _, key := range d.buckets(root, keys) {
+		at := -1
+		if len(keys) > 0 {
+			if first, err := d.keyedBy(ctx, ofKeys, key); err == nil {
+				at = first.Column
+			}
+		}
+		keyed, err := d.keyedBy(ctx, root, key)
+		if err != nil && at >= 0 {
+			refused = refuseAcrossWindows(err)
+		}
+		if err != nil || keyed.Groupings == 0 {
+			continue
+		}
+		if w, err := d.window(ctx, key, at, keyed); w != nil || err != nil {
+			return &Groups{Keys: len(keys), Window: w}, err
 		}
 	}
-	return groups, err
+	if ofKeys == nil || !s.root || combinesGroups(s.bound) {
+		return nil, cmp.Or(ctx.Err(), refused)
+	}
+	return &Groups{Keys: len(keys)}, ctx.Err()
+}
+
+// buckets returns the expressions over input that may be a query's window, beginning with those in some keys.
+func (d *deriver) buckets(root node, keys []node) (found []node) {
+	seen := map[string]bool{}
+	for _, bucket := range find([]any{listOf(keys), root}, isBucket) {
+		for _, e := range d.overInput(root, bucket.node) {
+			if name := canonical(e); !seen[name] {
+				seen[name], found = true, append(found, e)
+			}
+		}
+	}
+	return found
+}
+
+// overInput guesses how an expression of a time is written over the input alone. A subquery may have renamed
+// its column.
+func (d *deriver) overInput(root, e node) []node {
+	guesses := []node{unqualified(e, find(root, isData)[0].node)}
+	for _, c := range d.columns {
+		if _, isTime := instants[c.GetType()]; !isTime {
+			continue
+		}
+		guess := copyOf(e)
+		if read := find(guess, isClass("COLUMN_REF")); len(read) == 1 {
+			overwrite(read[0].node, column(c.GetName()))
+			guesses = append(guesses, guess)
+		}
+	}
+	return guesses
+}
+
+// keyedBy returns an error if a query combines records that differ in an expression over input.
+func (d *deriver) keyedBy(ctx context.Context, query, key node) (bound.Keyed, error) {
+	ofKey, err := d.boundPlan(ctx, selectNode([]any{key}, tableRef(microBatch, "")))
+	if err != nil {
+		return bound.Keyed{}, err
+	}
+	plan, err := d.boundPlan(ctx, query)
+	if err != nil {
+		return bound.Keyed{}, err
+	}
+	return plan.KeyedBy(inputNumber(query), ofKey)
+}
+
+// Within describes a query over whole windows, whose starts are in a column. It returns a *Refusal if the
+// query combines the rows of several windows.
+func (of *Derivation) Within(ctx context.Context, q Querier, window string) (bound.Keyed, error) {
+	root, err := parseOne(ctx, q, of.tree)
+	if err != nil { // it has no tree
+		return bound.Keyed{}, refuse("in a stream, a stage after a GROUP BY can't have PIVOT, %s or %s: do that in a second job", hopKey, sessionKey)
+	}
+	keyed, err := (&deriver{q: q, columns: of.BatchColumns}).keyedBy(ctx, root, column(window))
+	if err != nil {
+		return keyed, refuseAcrossWindows(err)
+	}
+	return keyed, nil
 }
 
 // combinesGroups reports whether a row of a SELECT that aggregates may depend on several groups.
@@ -77,23 +172,17 @@ var instants = map[string]instant{
 	"DATE":                     {"epoch_us(CAST(%s AS TIMESTAMP))", "CAST(make_timestamp(%s) AS DATE)"},
 }
 
-// window describes a key that is the start of a time window; nil for other keys. Name is the key's
-// column in a partial.
-func (g *grouping) window(ctx context.Context, key node, name string) (*Window, error) {
-	if !isBucket(key) {
-		return nil, nil
-	}
-	types, err := g.typesOf(ctx, []node{nodes(key, "children")[timeArgument], key})
+// window describes a bucket over input; nil if its type is no time. At is its index among the keys of the
+// partials; -1 if they lack it.
+func (d *deriver) window(ctx context.Context, key node, at int, keyed bound.Keyed) (*Window, error) {
+	time := nodes(key, "children")[timeArgument]
+	types, err := d.describe(ctx, selectNode([]any{time, key}, tableRef(microBatch, "")), d.columns)
 	if err != nil {
 		return nil, ctx.Err()
 	}
-	if key = g.ofInput(ctx, key); key == nil {
-		return nil, ctx.Err()
-	}
-	time := nodes(key, "children")[timeArgument]
 	over := copyOf(key)
 	list(over, "children")[timeArgument] = column("at")
-	texts, err := printExpressions(ctx, g.q, []node{time, over, key})
+	texts, err := printExpressions(ctx, d.q, []node{time, over, key})
 	if err != nil {
 		return nil, err
 	}
@@ -102,23 +191,20 @@ func (g *grouping) window(ctx context.Context, key node, name string) (*Window, 
 	if !known || !also {
 		return nil, nil
 	}
-	finite := func(micros string) string { return fmt.Sprintf("CASE WHEN isfinite(%s) THEN %s END", texts[0], micros) }
-	return &Window{
-		Time: finite(fmt.Sprintf(from.micros, texts[0])), In: finite(fmt.Sprintf(to.micros, texts[2])), Start: fmt.Sprintf(to.micros, quote(name)),
+	w := &Window{
+		Time: ifFinite(texts[0], fmt.Sprintf(from.micros, texts[0])), In: ifFinite(texts[0], fmt.Sprintf(to.micros, texts[2])),
 		Of:         fmt.Sprintf("SELECT CAST(%s AS VARCHAR) FROM (SELECT %s AS at)", fmt.Sprintf(to.micros, texts[1]), fmt.Sprintf(from.value, "CAST(? AS BIGINT)")),
-		ReadsClock: anywhere(over, isClock),
-	}, nil
+		ReadsClock: anywhere(over, isClock), Keyed: keyed,
+	}
+	if at >= 0 {
+		w.Start = fmt.Sprintf(to.micros, quote(keyName(at)))
+	}
+	return w, nil
 }
 
-// ofInput rewrites a key as an expression over the input alone; nil unless the plan confirms that it is the key.
-func (g *grouping) ofInput(ctx context.Context, key node) node {
-	root := g.spot.target
-	key = unqualified(key, find(root, isData)[0].node)
-	plan, err := g.boundPlan(ctx, selectNode([]any{key}, tableRef(microBatch, "")))
-	if err != nil || !g.spot.bound.GroupsBy(inputNumber(root), plan) {
-		return nil
-	}
-	return key
+// ifFinite returns an expression that is NULL unless a time is finite.
+func ifFinite(time, value string) string {
+	return fmt.Sprintf("CASE WHEN isfinite(%s) THEN %s END", time, value)
 }
 
 // timeArgument is the index of the time among the arguments of time_bucket and date_trunc.
@@ -131,5 +217,5 @@ func isBucket(n node) bool {
 			return false
 		}
 	}
-	return class(n) == "FUNCTION" && slices.Contains([]string{"time_bucket", "date_trunc", "datetrunc"}, functionName(n))
+	return len(list(n, "children")) > timeArgument && slices.Contains([]string{"time_bucket", "date_trunc", "datetrunc"}, functionName(n))
 }

@@ -89,6 +89,19 @@ func (d *definitions) add(ctx context.Context, s *source, statement span) error 
 	return nil
 }
 
+// addBuiltIn adds those of derive.Macros that a script mentions and doesn't define itself.
+func (d *definitions) addBuiltIn(ctx context.Context, script *source) error {
+	for name, definition := range derive.Macros {
+		if slices.ContainsFunc(script.tokens, func(t token) bool { return sqlname.Equal(t.text, name) }) {
+			s := newSource(definition)
+			if err := d.add(ctx, s, s.statements()[0]); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
 // overload reads (parameters) AS [TABLE] body, and returns the index after it. It sets the kind of a table macro.
 func (d *definitions) overload(ctx context.Context, s *source, k *key, in span) (m *macro, end int, err error) {
 	m = &macro{}

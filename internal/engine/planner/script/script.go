@@ -57,6 +57,9 @@ func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
 	if text == "" && len(statements) > 0 {
 		return nil, s.refuse(statements[len(statements)-1].from, "a query must follow the macros and views: add a semicolon and a SELECT")
 	}
+	if err := defined.addBuiltIn(ctx, s); err != nil {
+		return nil, err
+	}
 	return defined.expand(ctx, text)
 }
 

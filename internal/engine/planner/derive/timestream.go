@@ -1,0 +1,157 @@
+package derive
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+)
+
+// With a time key, Window.Start is one of these names of the partials' last column.
+const (
+	// HopColumn is the start of a hopping window. Window.In and Window.Of give a time's oldest window.
+	HopColumn = "__hop"
+	// SessionColumn is the last second in which a record could join a session, so a session closes with that
+	// second. Only Combine over all partials finds the sessions' true ends.
+	SessionColumn = "__session"
+)
+
+// secondOf rounds microseconds down to a second.
+func secondOf(micros string) string {
+	return fmt.Sprintf("epoch_us(date_trunc('second', make_timestamp(%s)))", micros)
+}
+
+// splitTimeKey derives a stream's query that has a time key.
+func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*pb.Column) (*Derivation, error) {
+	s, err := d.findSpot(ctx, root, nil)
+	if err != nil || !anywhere(s.target, isTimeKey) {
+		return nil, refuse("in a stream, only the first GROUP BY can have %s or %s: before it, only filter, project and join with tables", hopKey, sessionKey)
+	}
+	t, err := d.cutRecords(ctx, s)
+	if err != nil {
+		return nil, err
+	}
+	s.forget(root)
+	if err := refuseTimeKeys([]any{root, t.records}); err != nil {
+		return nil, err
+	}
+	if s.plan.HasCollation() {
+		return nil, refuse("%v: use a function such as lower()", bound.ErrCollation)
+	}
+	columns, err := d.describe(ctx, t.records, d.columns)
+	if err != nil {
+		return nil, err
+	}
+	rest := &deriver{q: d.q, in: Table{Columns: columns, Others: d.in.Others}, columns: columns}
+	keyed, err := rest.keyedBy(ctx, root, column(startName))
+	switch {
+	case t.name == sessionKey && (err != nil || keyed.Ranks):
+		return nil, refuse("a stream writes each session when it ends, so it can't rank, limit or group sessions: do that in a second job, or in the database")
+	case err != nil:
+		return nil, refuseAcrossWindows(err)
+	}
+	w, err := d.timeWindow(ctx, t)
+	if err != nil {
+		return nil, err
+	}
+	out, keys, err := rest.splitOrKeep(ctx, root, result, t.keys)
+	if err != nil {
+		return nil, err
+	}
+	if w.Keyed = keyed; t.name == sessionKey { // sessions with one start close at different times
+		w.Column = -1
+	}
+	out.ResultColumns, out.Groups = result, &Groups{Keys: len(keys), Window: w}
+	return out, d.assignPartials(ctx, t, out, keys)
+}
+
+// timeWindow describes a time key to a stream.
+func (d *deriver) timeWindow(ctx context.Context, t *timeGroups) (*Window, error) {
+	times := copyOf(t.records)
+	times["select_list"] = []any{t.time}
+	for _, time := range d.overInput(times, t.time) {
+		if keyed, err := d.keyedBy(ctx, times, time); err != nil || keyed.Column < 0 {
+			continue
+		}
+		texts, err := printExpressions(ctx, d.q, []node{time})
+		if err != nil {
+			return nil, err
+		}
+		w, of := &Window{Time: ifFinite(texts[0], "epoch_us("+texts[0]+")"), Start: SessionColumn}, secondOf
+		if t.name == hopKey {
+			w.Start, of = HopColumn, func(micros string) string {
+				return fmt.Sprintf("epoch_us(%s) - %d", t.newestStart("make_timestamp("+micros+")"), t.size-t.hop)
+			}
+		}
+		w.In, w.Of = of(w.Time), "SELECT CAST("+of("CAST(? AS BIGINT)")+" AS VARCHAR)"
+		return w, nil
+	}
+	return nil, refuse("in a stream, the time of %s must come from the input's own columns: compute it in the call, or in an earlier stage", t.name)
+}
+
+// splitOrKeep splits a query that groups by the first columns of input. If its aggregates can't be split, the
+// partials are the records. It also returns the names of the keys in the partials.
+func (d *deriver) splitOrKeep(ctx context.Context, root node, result []*pb.Column, keys []string) (*Derivation, []string, error) {
+	out, err := d.split(ctx, copyOf(root), 1, result)
+	why, keeps := errors.AsType[unsplittable](err)
+	if !keeps {
+		var renamed []string
+		for i := range keys {
+			renamed = append(renamed, keyName(i))
+		}
+		return out, renamed, err
+	}
+	wire, err := wired(d.columns)
+	if err != nil {
+		return nil, nil, refuse("%v", err)
+	}
+	out = &Derivation{Kind: PartialMerge, Reason: string(why), PartialColumns: wire, Partial: "SELECT " + castList(d.columns, wire) + " FROM batch"}
+	if out.Merge, err = d.mergeQuery(ctx, root, d.columns, result); err == nil {
+		out.Merge, err = d.nest(ctx, out.Merge, "SELECT "+castList(wire, d.columns)+" FROM batch")
+	}
+	return out, keys, err
+}
+
+// assignPartials makes the partial query read the input and assign the windows. Hopping windows are assigned
+// to partials, so that each record is aggregated once.
+func (d *deriver) assignPartials(ctx context.Context, t *timeGroups, out *Derivation, keys []string) error {
+	records, err := printOne(ctx, d.q, overBatch(t.records))
+	if err != nil {
+		return err
+	}
+	name, value := out.Groups.Window.Start, "epoch_us("+keys[0]+")"
+	if t.name == hopKey {
+		out.Partial = t.assign(out.Partial, keys)
+	} else {
+		value, records = secondOf(keys[1]+" - 1"), t.assign(records, t.keys)
+		combine := cmp.Or(out.Combine, "SELECT * EXCLUDE ("+name+") FROM batch")
+		if out.Combine, err = d.nest(ctx, combine, t.assign("FROM batch", keys)); err != nil {
+			return err
+		}
+	}
+	withWindow := func(query string) string { return fmt.Sprintf("SELECT *, %s AS %s FROM (%s)", value, name, query) }
+	if out.Combine != "" {
+		out.Combine = withWindow(out.Combine)
+	}
+	out.PartialColumns = append(slices.Clone(out.PartialColumns), &pb.Column{Name: name, Type: "BIGINT"})
+	out.Partial, err = d.nest(ctx, withWindow(out.Partial), records)
+	return err
+}
+
+// nest returns a query with another one in place of its input.
+func (d *deriver) nest(ctx context.Context, outer, inner string) (string, error) {
+	root, err := parseOne(ctx, d.q, outer)
+	if err != nil {
+		return "", err
+	}
+	return printOver(ctx, d.q, root, func(_ int, table node) string {
+		if isData(table) {
+			return "(" + inner + ")"
+		}
+		return ""
+	})
+}

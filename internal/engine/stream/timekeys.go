@@ -1,0 +1,58 @@
+package stream
+
+import (
+	"context"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+)
+
+// hops reports whether a stream has hopping windows. A record is then late if its oldest window is closed, and
+// still counts in the open ones.
+func hops(plan *pb.StreamStep) bool { return plan.GetWindow().GetStart() == derive.HopColumn }
+
+// hasSessions reports whether a stream has session windows.
+func hasSessions(plan *pb.StreamStep) bool {
+	return plan.GetWindow().GetStart() == derive.SessionColumn
+}
+
+// openHops takes over partials, and returns them without those of the hopping windows that start before a time.
+func openHops(partials []arrow.RecordBatch, bound clock.Micros) (open []arrow.RecordBatch) {
+	for _, batch := range partials {
+		starts, from := batch.Column(int(batch.NumCols())-1).(*array.Int64), 0
+		for i, start := range starts.Int64Values() {
+			if starts.IsNull(i) || clock.Micros(start) >= bound {
+				continue
+			}
+			if i > from {
+				open = append(open, batch.NewSlice(int64(from), int64(i)))
+			}
+			from = i + 1
+		}
+		open = append(open, batch.NewSlice(int64(from), batch.NumRows()))
+		batch.Release()
+	}
+	return open
+}
+
+// joinSessions joins new rows with the sessions that they continue. Until then, such a session seems to be over.
+func (k *kept) joinSessions(ctx context.Context) error {
+	if !hasSessions(k.plan) || k.rows == k.settled {
+		return nil
+	}
+	return k.replace(ctx, k.plan.GetCombine().GetSql().GetQuery())
+}
+
+// previous returns the start of the window before the one with a start.
+func (k *kept) previous(ctx context.Context, start int64) (int64, error) {
+	oldest, err := k.window(ctx, start)
+	if err != nil {
+		return 0, err
+	}
+	overlap := start - oldest // 0 unless the windows hop
+	return k.window(ctx, start+overlap-1)
+}

@@ -1,0 +1,219 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+const (
+	tumblingCounts = "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
+	hoppingCounts  = "SELECT time_buckets(INTERVAL '30 s', INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
+	sessionCounts  = "SELECT session_start(INTERVAL '4 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
+	onlyLargest    = " QUALIFY n = max(n) OVER (PARTITION BY t)"
+)
+
+func groupAt(second int, key string) row {
+	return row{T: time.Unix(int64(second), 0).UTC().Format(time.DateTime), Key: key}
+}
+
+// hopCounts is the model of hoppingCounts.
+func (l *log) hopCounts() map[row]int {
+	all := map[row]int{}
+	for _, records := range l.fragments {
+		for _, r := range records {
+			for start := r.at - r.at%10; start > r.at-30; start -= 10 {
+				all[groupAt(start, r.key)]++
+			}
+		}
+	}
+	return all
+}
+
+// sessionCounts is the model of the query of that name.
+func (l *log) sessionCounts() map[row]int {
+	var records []record
+	for _, more := range l.fragments {
+		records = append(records, more...)
+	}
+	slices.SortFunc(records, func(a, b record) int { return cmp.Compare(a.at, b.at) })
+	all, first, last := map[row]int{}, map[string]int{}, map[string]int{}
+	for _, r := range records {
+		if r.at-last[r.key] >= 4 {
+			first[r.key] = r.at
+		}
+		last[r.key] = r.at
+		all[groupAt(first[r.key], r.key)]++
+	}
+	return all
+}
+
+// largestOf is the model of onlyLargest.
+func largestOf(model func(*log) map[row]int) func(*log) map[row]int {
+	return func(l *log) map[row]int {
+		all, most := model(l), map[string]int{}
+		for of, n := range all {
+			most[of.T] = max(most[of.T], n)
+		}
+		for of, n := range all {
+			if n < most[of.T] {
+				delete(all, of)
+			}
+		}
+		return all
+	}
+}
+
+// hasExactly checks that each group was written once, with its count.
+func (to *table) hasExactly(t *testing.T, want map[row]int) {
+	t.Helper()
+	for _, got := range to.rows {
+		of := row{T: got.T, Key: got.Key}
+		if want[of] != got.N {
+			t.Errorf("got %+v, want the count %d, once", got, want[of])
+		}
+		delete(want, of)
+	}
+	if len(want) > 0 {
+		t.Errorf("missing: %v", want)
+	}
+}
+
+// gradual is a log that gives only the records before a time, and then waits. It ends if the time is 0.
+type gradual struct {
+	*log
+	before int
+}
+
+func (g *gradual) Run(ctx context.Context, text sources.Text, from sources.Positions, to *sources.Buffer) error {
+	if g.before == 0 {
+		return g.log.Run(ctx, text, from, to)
+	}
+	part := &log{fragments: map[string][]record{}, seed: g.seed}
+	for name, records := range g.fragments {
+		part.fragments[name] = records[:slices.IndexFunc(records, func(r record) bool { return r.at >= g.before })]
+	}
+	err := part.Run(ctx, text, from, to)
+	<-ctx.Done()
+	return err
+}
+
+// untilWritten runs leases until the sink has more rows. Then the keeper dies without its last checkpoint.
+func (p *player) untilWritten(to *table) {
+	var saved player
+	for before := len(to.rows); len(to.rows) == before; {
+		saved = *p
+		p.lease()
+	}
+	p.checkpoint, p.leases, p.late = saved.checkpoint, saved.leases, saved.late
+	p.leave()
+	p.step = p.again()
+}
+
+func lateBy(late time.Duration) *pb.Follow {
+	return &pb.Follow{Latency: durationpb.New(time.Millisecond), Late: durationpb.New(late), Idle: durationpb.New(time.Hour), KeepLate: true}
+}
+
+const someStart = 1_500_000_000 // of a minute
+
+// Each kind of window gives the model's answer, while checkpoints are lost and the query is replaced.
+func TestKindsOfWindows(t *testing.T) {
+	longtest.Skip(t)
+	for _, test := range []struct {
+		name, query string
+		model       func(*log) map[row]int
+	}{
+		{"hopping", hoppingCounts, (*log).hopCounts},
+		{"sessions", sessionCounts, (*log).sessionCounts},
+		{"ranked", tumblingCounts + onlyLargest, largestOf((*log).counts)},
+		{"ranked in a stage", hoppingCounts + "; FROM input" + onlyLargest, largestOf((*log).hopCounts)},
+	} {
+		for seed := range longtest.Size[uint64](1, 4) {
+			t.Run(fmt.Sprint(test.name, seed), func(t *testing.T) {
+				t.Parallel()
+				r := rand.New(rand.NewPCG(seed, 9))
+				from, to := &gradual{log: &log{fragments: map[string][]record{}, seed: seed}}, &table{random: r, fails: 0.1}
+				for at := someStart; at < someStart+400; at += r.IntN(3) {
+					name := fmt.Sprint(r.IntN(2))
+					from.fragments[name] = append(from.fragments[name], record{at - r.IntN(7), fmt.Sprint("k", r.IntN(3))})
+				}
+				queries := []string{test.query, strings.Replace(test.query, "count(*)", "len(list(key))", 1)} // partials, and records
+				p := newPlayer(t, &pb.JobContext{JobId: "old"}, queries[seed%2], lateBy(6*time.Second), from, from.log, to)
+				for i := range 3 {
+					from.before = someStart + 100*(i+1)
+					p.untilWritten(to)
+				}
+				if from.before = 0; seed/2%2 == 1 {
+					p = newPlayer(t, &pb.JobContext{JobId: "next", Writer: "old"}, queries[1-seed%2], lateBy(6*time.Second), from, from.log, to)
+				}
+				for !p.ended {
+					p.lease()
+				}
+				to.hasExactly(t, test.model(from.log))
+			})
+		}
+	}
+}
+
+// A window closes as soon as the watermark has reached its end, and a late record never reopens it.
+func TestClosingAndLateRecords(t *testing.T) {
+	longtest.Skip(t)
+	for query, test := range map[string]struct {
+		seconds []int       // the last two come after a window has closed
+		want    map[int]int // the count, by start
+	}{
+		hoppingCounts: {[]int{5, 11, 12, 6}, map[int]int{-20: 1, -10: 4, 0: 4, 10: 2}},
+		sessionCounts: {[]int{3, 6, 11, 12, 9}, map[int]int{3: 2, 11: 2}},
+	} {
+		from, to := &gradual{log: &log{fragments: map[string][]record{}}, before: someStart + 12}, &table{random: rand.New(rand.NewPCG(1, 9))}
+		for _, second := range test.seconds {
+			from.fragments["f"] = append(from.fragments["f"], record{someStart + second, "k"})
+		}
+		p := newPlayer(t, &pb.JobContext{JobId: "job"}, query, lateBy(time.Second), from, from.log, to)
+		p.untilWritten(to)
+		for from.before = 0; !p.ended; {
+			p.lease()
+		}
+		want := map[row]int{}
+		for start, n := range test.want {
+			want[groupAt(someStart+start, "k")] = n
+		}
+		if to.hasExactly(t, want); p.late != 1 {
+			t.Errorf("%s: %d late records, want 1", query, p.late)
+		}
+	}
+}
+
+// One empty hopping window resolves an alert.
+func TestAlertsOfHoppingWindows(t *testing.T) {
+	longtest.Skip(t)
+	from := &log{fragments: map[string][]record{"f": {{someStart, "k"}, {someStart + 40, "k"}}}}
+	var alerts bytes.Buffer
+	p := &player{t: t, random: rand.New(rand.NewPCG(1, 1)), again: following(t, &pb.JobContext{JobId: "job"}, hoppingCounts, lateBy(0), from, stream.Deps{
+		Source: func() (sources.Source, error) { return from, nil },
+		Sink:   func() (streaming.Sink, error) { return &streaming.Webhook{To: &pb.Webhook{}, Print: &alerts}, nil },
+	})}
+	for p.step = p.again(); !p.ended; {
+		p.lease()
+	}
+	if got := regexp.MustCompile("firing|resolved").FindAllString(alerts.String(), -1); fmt.Sprint(got) != "[firing resolved firing]" {
+		t.Errorf("got the alerts\n%s", &alerts)
+	}
+}

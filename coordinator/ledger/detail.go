@@ -112,6 +112,8 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 		c.Failed(nil, reason, l.now)
 	case how == lost || how == expired:
 		c.Failed(nil, "the worker died or stopped responding", l.now)
+	case x.executes() && how != reported: // its answers have counted
+		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case how != reported || o == nil:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
 	case !plan.Succeeded(o.Class) || o.Stop.GetFailure() != nil:

@@ -59,6 +59,8 @@
 //   - When does a LIMIT stop the calls? callsForLimit, enoughAt in calls.go.
 //   - Which records count as repeated? withRepeats in calls.go.
 //   - Which leases share a slot? needsNoSlot, inviteGuests in guests.go.
+//   - When does a stream lose its slot? unseats in keepers.go.
+//   - When does a stream get an executor? lacksExecutor, fairTurns in executors.go.
 //   - Which positions does a stage over records have? countRecords in state/graph.go.
 //   - When may a job with a rate make its next call? permit in rate.go.
 //   - Does a worker have the cores and GPUs for a batch? room.go.

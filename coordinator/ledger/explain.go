@@ -42,12 +42,11 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
 		k := j.work
 		v.Stats.Stream = k.stream
-		if len(k.excluded) > 0 {
-			v.Unable = append(v.Unable, l.unfit(&task{work: k})...)
+		if len(k.excluded)+len(k.executors.excluded) > 0 {
+			v.Unable = append(v.Unable, l.unfit(&task{work: k, excluded: k.executors.excluded})...)
 		}
-		if k.isSerial() && len(k.tasks.List) > 0 && k.tasks.List[0].Value.phase == taskLeased {
-			t := k.tasks.List[0].Value
-			if v.Stats.Status = t.lease.read.GetStatus(); t.tries == 1 { // a retry doesn't show the failed attempt's status
+		if x := k.keeper(); x != nil {
+			if v.Stats.Status = x.read.GetStatus(); x.task.tries == 1 { // a retry doesn't show the failed attempt's status
 				v.Stats.Status = k.status
 			}
 		}
@@ -145,6 +144,9 @@ func (l *Ledger) next(k *work) *task {
 	}
 	if from, to, ok := l.uncut(k); ok {
 		return &task{work: k, kind: k.kind, from: from, to: to, uncut: true}
+	}
+	if l.lacksExecutor(k) {
+		return k.newExecutor()
 	}
 	return nil
 }

@@ -95,14 +95,17 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	return why.Reason{Kind: why.Away}
 }
 
-// mayWaitAt reports whether a batch may wait for a slot at a busy worker.
+// mayWaitAt reports whether a batch may wait for a slot at a busy worker. It may not beside a keeper,
+// whose slot it would take at the next checkpoint.
 func (l *Ledger) mayWaitAt(t *task, w *workers.Worker) bool {
-	return t.short(w) && !l.loads[w].stalled && l.endsInTime(t, w, w.Taken/w.Slots+1)
+	h := l.loads[w]
+	prefetches := !h.stalled && h.keepers == 0
+	return prefetches && t.short(w) && l.endsInTime(t, w, w.Taken/w.Slots+1)
 }
 
-// occupied reports whether a worker has a lease other than a stream's.
+// occupied reports whether a worker has a lease other than a stream's keeper.
 func (l *Ledger) occupied(w *workers.Worker) bool {
-	return w.Leases > 0 && slices.ContainsFunc(l.loads[w].leases, func(x *lease) bool { return !x.task.work.isSerial() })
+	return w.Leases > 0 && w.Leases > l.loads[w].keepers
 }
 
 // canRun returns why a worker can't run a batch even with a free slot, or why.Nothing.
@@ -114,11 +117,14 @@ func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 	if x := k.excluded.find(w, l.now); x != nil {
 		return why.Reason{Kind: failures[x.class].reason, Name: x.reason}
 	}
-	if x := t.excluded.find(w, l.now); x != nil && (t.kind < plan.KindHalve || failures[x.class].excludes != fromBatch) {
+	if x := t.excluded.find(w, l.now); x != nil && (!t.searches() || failures[x.class].excludes != fromBatch) {
 		return why.Reason{Kind: failures[x.class].reason}
 	}
 	return why.Reason{}
 }
+
+// searches reports whether the task searches for a bad record, or sets one aside.
+func (t *task) searches() bool { return t.kind == plan.KindHalve || t.kind == plan.KindSetAside }
 
 // exclusion bars a worker from a batch or a stage.
 type exclusion struct {

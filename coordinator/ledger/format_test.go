@@ -66,7 +66,7 @@ func (h *harness) format(o ledger.Order) string {
 var (
 	phases   = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
 	codes    = [...]string{"ok", "not found", "key taken", "forgotten", "ended", "full", "running", "nothing", "heavy", "being placed", "too many are kept"}
-	kinds    = [...]string{"", "plan", "process", "merge", "halve", "set aside"}
+	kinds    = [...]string{"", "plan", "process", "merge", "halve", "set aside", "execute"}
 	states   = [...]string{"nothing", "ready", "cordoned", "draining", "quarantined", "suspected", "away", "unattached"}
 	sessions = [...]string{"none", "alive", "silent", "broken"}
 )
@@ -77,7 +77,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	name := fmt.Sprintf("%s#%d", batch, x.Attempt)
 	h.leases[name], h.leases[batch] = x, x
 	s := fmt.Sprintf("grant %s to %s: %s", name, o.Worker, kinds[x.Kind])
-	if x.Kind != plan.KindPlan {
+	if x.Kind != plan.KindPlan && x.Kind != plan.KindExecute {
 		s += fmt.Sprintf(" stage %d [%d,%d)", x.Range.Stage, x.Range.From, x.Range.To)
 	}
 	if n := len(x.Splits); n > 1 {

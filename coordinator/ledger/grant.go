@@ -21,6 +21,8 @@ type workerLoad struct {
 	due         plan.Time // the time of its next timer
 	reservation reservation
 	awaited     awaited
+	seats       []seat
+	keepers     int           // among the leases
 	idle        []idleProcess // the oldest first
 	// stalled: the worker gets no lease ahead until it has a free slot again.
 	stalled bool
@@ -76,8 +78,11 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 		return false
 	}
 	l.loads[w].awaited = awaited{}
+	if seated := l.fillSeat(w); seated {
+		return true
+	}
 	var whole *task // a batch that needs the whole worker; other batches of its priority go first
-	for j := range l.turns(w) {
+	for j := range l.fairTurns(w) {
 		if whole != nil && j.Settings.Priority < whole.work.job.Settings.Priority {
 			break
 		}
@@ -102,6 +107,13 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 // choose returns the stage's first batch that fits a worker: a ready one, or else a new one. It
 // returns nil and busy if that batch lacks only a free slot.
 func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
+	if l.lacksExecutor(k) {
+		t = k.newExecutor()
+		if reason := l.fit(t, w).Kind; reason != why.Nothing {
+			return nil, reason == why.Busy
+		}
+		return t, false
+	}
 	if k.breaker.until > 0 {
 		return l.trial(k, w), false
 	}
@@ -243,6 +255,8 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 	if x.guest() {
 		x.running, x.began = true, l.now
 		l.chronicleBegin(x)
+	} else if x.executes() {
+		l.addExecutor(x)
 	} else if t.mayShare() {
 		l.addHost(x)
 	}
@@ -256,6 +270,9 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 		h.leases[0].alone = false
 	}
 	h.leases = append(h.leases, x)
+	if x.keeps() {
+		h.keepers++
+	}
 	l.fillSlots(w)
 	h.stalled = h.stalled && !x.running
 	l.fleet.Take(w, slots)
@@ -303,6 +320,7 @@ func (l *Ledger) describe(x *lease) *pb.Lease {
 			d.Inputs = appendOutput(d.Inputs, k.durable.Done.List[i].Value)
 		}
 		return d
+	case x.executes():
 	case k.isSerial():
 		before := j.Checkpoint()
 		if old := l.state.Job(plan.JobID(j.Settings.Replaces)); before == nil && old != nil {
@@ -403,6 +421,8 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 		l.revoke(x, reason)
 	}
 	switch {
+	case x.executes():
+		l.removeExecutor(x, how)
 	case how == reported:
 	case how == superseded && waited:
 	case how == superseded && x.duplicate:
@@ -464,6 +484,9 @@ func (h *workerLoad) remove(x *lease) {
 	copy(h.leases[1:], h.leases[:i])
 	h.leases[0] = nil
 	h.leases = h.leases[1:]
+	if x.keeps() {
+		h.keepers--
+	}
 }
 
 // settle frees an ended lease's slots, and replaces its estimated cost by the real one.
@@ -477,6 +500,7 @@ func (l *Ledger) settle(x *lease) {
 	}
 	j.leases, j.user.slots = j.leases-1, j.user.slots-x.slots
 	if x.running {
+		j.running -= x.slots
 		j.user.run(-x.slots, l.now)
 	}
 	j.pendingCost -= x.cost
@@ -493,8 +517,11 @@ func (l *Ledger) revoke(x *lease, reason string) {
 const endOfInput = plan.Position(1 << 62)
 
 // cancelRange ends the leases and drops the tasks that overlap a range. Their unfinished positions
-// become free.
+// become free. Executors end with the whole stage.
 func (l *Ledger) cancelRange(k *work, from, to plan.Position, reason string) {
+	if to == endOfInput {
+		l.endExecutors(k, reason)
+	}
 	for _, x := range slices.Clone(k.duplicates) {
 		if x.task.from < to && from < x.task.to {
 			l.end(x, superseded, reason)

@@ -117,7 +117,7 @@ func (l *Ledger) leaveGroups(w *workers.Worker) {
 	for _, g := range h.groups {
 		g.members = without(g.members, w)
 	}
-	h.groups, h.idle = nil, nil
+	h.groups, h.idle, h.seats = nil, nil, nil
 }
 
 // slotsFor counts the batches of a stage that could run at once. The result is at least 1.

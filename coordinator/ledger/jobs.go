@@ -27,6 +27,7 @@ type job struct {
 	index         int     // in queue
 	virtualTime   float64 // the work granted so far, divided by weight; in the cache line of share and index
 	leases        int     // active ones
+	running       int     // slots of the leases that don't wait at their worker
 	batches       uint32  // the last batch number
 	wasted        int64
 	lettersPacked plan.Position // dead letters up to here are being packed
@@ -90,7 +91,8 @@ type work struct {
 	recent        [2]success // of two different workers, the latest first
 	status        string     // of a stream, as last reported by any of its leases
 
-	stream *pb.StreamStatus // see noteStream
+	stream    *pb.StreamStatus // see noteStream
+	executors executors
 
 	takesAtLeast time.Duration // the longest of its tasks
 	worked       time.Duration // the time of the batches that finished under this leader
@@ -282,7 +284,7 @@ func (l *Ledger) needsAll(j *job, w *workers.Worker) bool {
 // hasLeasable reports whether the job has a batch that could be leased now.
 func (j *job) hasLeasable(l *Ledger) bool {
 	_, _, ok := l.uncut(j.work)
-	return ok || slices.ContainsFunc(j.work.ready, l.leasable)
+	return ok || slices.ContainsFunc(j.work.ready, l.leasable) || l.lacksExecutor(j.work)
 }
 
 // placing reports whether a worker has begun to move the job's files into place. That step can't be

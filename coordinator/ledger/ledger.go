@@ -43,6 +43,7 @@ type Ledger struct {
 	excluding  map[plan.JobID]bool // jobs whose current stage has excluded a worker
 	leases     map[plan.Fence]*lease
 	hosted     []*work // the stages that have hosts
+	executing  []*work // the stages that have executors
 	lastGrant  plan.Time
 	lastLease  uint64 // the number of the last lease
 
@@ -129,6 +130,7 @@ func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 	l.fireTimers()
 	l.handle(e)
 	l.match()
+	l.seatKeepers()
 	l.preempt()
 	l.recall()
 	l.race()

@@ -34,6 +34,13 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 	if x != nil && x.worker != w {
 		x = nil
 	}
+	if x != nil && x.executes() || x == nil && o.Kind == plan.KindExecute {
+		l.promise(Acknowledge{w.Worker, w.Session, fence, ""})
+		if x != nil {
+			l.executorReported(x, o)
+		}
+		return
+	}
 	refused := ""
 	if plan.Succeeded(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), x.whyNotOf(o))
@@ -132,6 +139,9 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
 	if x != nil {
 		l.end(x, reported, "")
 		took = x.slotTime(took)
+		if x.leavesSeat() {
+			l.holdSeat(x)
+		}
 	}
 	if o.Kind != plan.KindPlan && (o.Kind != plan.KindProcess || !k.plan.Replans) {
 		o.Plan = nil
@@ -180,6 +190,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
 	l.record(f)
 	if k.isSerial() {
 		k.basis = l.state.Facts // the next batch depends on this one's output
+		k.withheld = 0          // so no earlier leader has a valid lease for it
 		if r.From == 0 && j.Settings.Writer != 0 {
 			l.replace(j)
 		}

@@ -26,7 +26,9 @@ func (l *Ledger) preempt() {
 		x := l.victim(s)
 		s.preemptAt, s.owed = l.now.Add(l.cfg.PreemptAfter), x != nil
 		if x != nil {
-			x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
+			if !x.executes() { // its answers have counted
+				x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
+			}
 			x.task.slots = max(x.task.slots, oneSlot)
 			if x.task.wantsAll() {
 				l.loads[x.worker].reservation.yieldsUntil = l.now.Add(l.preemptAfter(x))
@@ -61,6 +63,9 @@ func (l *Ledger) victim(s *share) (found *lease) {
 func (l *Ledger) preemptAfter(x *lease) time.Duration {
 	if x.task.runsOnce() || x.task.wantsAll() {
 		return costlyWait * l.cfg.PreemptAfter
+	}
+	if x.keeps() {
+		return keeperWait * l.cfg.PreemptAfter
 	}
 	return l.cfg.PreemptAfter
 }

@@ -78,7 +78,7 @@ func (l *Ledger) positionsRead(x *lease) float64 {
 }
 
 // noteStream keeps a stream's report, which may be nil. It adds what only the earlier leases knew.
-func (k *work) noteStream(s *pb.StreamStatus) {
+func (l *Ledger) noteStream(k *work, s *pb.StreamStatus) {
 	if s == nil || !k.isSerial() {
 		return
 	}
@@ -87,6 +87,7 @@ func (k *work) noteStream(s *pb.StreamStatus) {
 		s.Checkpoint = k.stream.GetCheckpoint()
 	}
 	k.stream = s
+	l.requeue(k.job) // it may want more executors, or fewer
 }
 
 // shareDone is the share of its work that a lease has reported as done; 0 if unknown.

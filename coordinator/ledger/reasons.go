@@ -73,7 +73,7 @@ func (l *Ledger) withCurrentStage(earlier slow.Findings, j *job, at plan.Time) s
 			m.Oldest.Running, m.Oldest.SlowRecord = !j.Phase.Over(), x.slowRecord
 		}
 	}
-	if !j.Phase.Over() && j.leases > 0 { // otherwise the report is out of date
+	if !j.Phase.Over() && k.keeper() != nil { // otherwise the report is out of date
 		m.Stream = k.stream
 	}
 	return earlier.With(k.meter, m)

@@ -35,7 +35,7 @@ func (l *Ledger) await(k *work, w *workers.Worker) {
 	if t == nil {
 		return
 	}
-	endless := func(x *lease) bool { return x.gpus != 0 && x.task.work.isSerial() }
+	endless := func(x *lease) bool { return x.gpus != 0 && x.keeps() }
 	if lacks := l.fit(t, w).Kind; lacks == why.FewSlots || lacks == why.GPUsTaken && !slices.ContainsFunc(h.leases, endless) {
 		h.awaited = awaited{k, lacks}
 	}
@@ -48,7 +48,7 @@ func (l *Ledger) lacksRoom(k *work, w *workers.Worker) why.Reason {
 		return why.Reason{Kind: why.GPUsTaken, Name: k.needs.GPUs.String()}
 	case l.loads[w].awaited.bars(k):
 		return why.Reason{Kind: why.Awaited}
-	case k.needs.CPUs > 1 && w.Free() < k.needs.Slots(w.Slots) && l.occupied(w): // streams never free their slots
+	case k.needs.CPUs > 1 && w.Free() < k.needs.Slots(w.Slots) && l.occupied(w): // keepers never free their slots
 		return why.Reason{Kind: why.FewSlots}
 	}
 	return why.Reason{}

@@ -40,7 +40,7 @@ func (l *Ledger) leasesOf(j *job) (leases []*lease) {
 		return nil
 	}
 	k := j.work
-	leases = append(leases, k.duplicates...)
+	leases = slices.Concat(k.duplicates, k.executors.leases)
 	for _, x := range k.tasks.List {
 		if x.Value.phase == taskLeased {
 			leases = append(leases, x.Value.lease)

@@ -354,6 +354,9 @@ func (h *harness) workerEvent(a args) ledger.Event {
 		for _, name := range a.list("runs") {
 			e.Progress = append(e.Progress, &pb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.num("share")) / 100})
 		}
+		if wanted := a.num("wants"); wanted > 0 {
+			e.Progress[0].Stream = &pb.StreamStatus{WantedSlots: uint32(wanted)}
+		}
 		return e
 	case "silent":
 		return ledger.SessionLost{Worker: w, Session: s}

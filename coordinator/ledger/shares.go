@@ -92,6 +92,7 @@ func (l *Ledger) fillSlots(w *workers.Worker) {
 		if taken += x.slots; !x.running {
 			x.running, x.began = true, l.now
 			l.chronicleBegin(x)
+			x.task.work.job.running += x.slots
 			x.task.work.job.user.run(x.slots, l.now)
 		}
 	}
@@ -192,9 +193,14 @@ func (l *Ledger) dequeue(j *job) {
 	}
 }
 
-// charge adds nanoseconds of work to a job's virtual time. The cost may be negative.
+// charge adds nanoseconds of work to a job's virtual time. The cost may be negative. A stream only follows
+// the clock, which puts it near the front of its queue; see fairTurns.
 func (j *job) charge(cost int64) {
-	j.virtualTime += float64(cost) / float64(j.weight)
+	if j.work.isSerial() {
+		j.virtualTime = j.share.clock
+	} else {
+		j.virtualTime += float64(cost) / float64(j.weight)
+	}
 	if j.queue != nil {
 		heap.Fix(j.queue, j.index)
 	}

@@ -43,6 +43,7 @@ func (l *Ledger) activityOf(k *work, at plan.Time) (a activity) {
 			}
 		}
 	}
+	a.running = append(a.running, k.executors.leases...)
 	return a
 }
 
@@ -56,7 +57,9 @@ func (l *Ledger) leasesWanted(j *job, a activity, most int, at plan.Time) int {
 	switch {
 	case j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration()):
 		return len(a.running)
-	case k.plan == nil || k.isSerial() || k.breaker.until > 0:
+	case k.isSerial():
+		return min(1+l.executorsWanted(k), most)
+	case k.plan == nil || k.breaker.until > 0:
 		return max(a.long, 1)
 	}
 	useful := min(l.leasesForWork(k, a, at), k.leasesForRate(a), float64(most))

@@ -82,15 +82,36 @@ func (l *Ledger) loadOf(w *workers.Worker) *workerLoad {
 // adopt takes over a lease that a worker reports, and returns whether it continues. It does if its
 // range is still needed and no other lease overlaps it.
 func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
-	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(h.Range)
+	fence := plan.FenceOf(h.Fence)
 	if x := l.leases[fence]; x != nil {
 		if h.Started && !x.started {
 			x.started, x.progressAt = true, l.now
 		}
 		return x.worker == w
 	}
-	if l.whyStale(fence, h.Kind, r) != "" || l.state.HasFailed(fence, r) {
+	t := l.taskToAdopt(w, h)
+	if t == nil {
 		return false
+	}
+	slots := int(min(max(h.Slots, 1), uint32(w.Slots)))
+	if h.Guest && t.work.shared() {
+		slots = 0
+	}
+	x := l.assign(t, w, fence, slots)
+	x.gpus = needs.Devices(h.Gpus) & allGPUs(w)
+	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
+	x.ranUnseen = h.Started
+	return true
+}
+
+// taskToAdopt returns the task for a lease that the ledger doesn't have, or nil if the lease must end.
+func (l *Ledger) taskToAdopt(w *workers.Worker, h *pb.HeldLease) *task {
+	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(h.Range)
+	if h.Kind == plan.KindExecute {
+		return l.inheritedExecutor(fence, r)
+	}
+	if l.whyStale(fence, h.Kind, r) != "" || l.state.HasFailed(fence, r) {
+		return nil
 	}
 	k := l.jobs[r.Job].work
 	var t *task
@@ -98,7 +119,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	case known != nil && known.Value.phase != taskLeased:
 		t = known.Value
 	case k.kind == plan.KindMerge || k.tasks.Overlaps(r.From, r.To):
-		return false
+		return nil
 	default:
 		t = l.addTask(k, r.From, r.To)
 	}
@@ -111,15 +132,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	if int(h.Slots) > k.needs.Slots(w.Slots) && !l.spreads(t) && !t.isolated { // the log doesn't say which batches need all of the memory
 		t.slots = allSlots
 	}
-	slots := int(min(max(h.Slots, 1), uint32(w.Slots)))
-	if h.Guest && k.shared() {
-		slots = 0
-	}
-	x := l.assign(t, w, fence, slots)
-	x.gpus = needs.Devices(h.Gpus) & allGPUs(w)
-	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
-	x.ranUnseen = h.Started
-	return true
+	return t
 }
 
 // withhold keeps back the positions of an inherited job that the previous leader may have leased,
@@ -289,7 +302,11 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	l.order(Renewed{e.Worker, e.Session, e.Sequence})
 	for _, p := range e.Progress {
 		if x := l.leases[plan.FenceOf(p.Fence)]; x != nil && x.worker == w {
-			x.task.work.noteStream(p.Stream)
+			if x.executes() { // the keeper reports for the whole stream
+				x.started = true
+				continue
+			}
+			l.noteStream(x.task.work, p.Stream)
 			l.meterWait(x.task.work.job)
 			l.meterSlots(x.task.work) // workers come and go during a long batch
 			l.showProgress(x, p)

@@ -28,6 +28,7 @@ func clipStream(s *pb.StreamStatus) *pb.StreamStatus {
 		Watermark: validTime(s.Watermark), HeldBackBy: api.Clip(s.HeldBackBy, api.MaxProgressBytes),
 		LateRecords: min(max(s.LateRecords, 0), maxFigure), Checkpoint: validTime(s.Checkpoint), EpochRecords: clipFloat(s.EpochRecords, maxFigure),
 		EpochTime: clipDuration(s.EpochTime, math.MaxInt64), EpochDelay: clipDuration(s.EpochDelay, math.MaxInt64),
+		WantedSlots: s.WantedSlots, Executors: s.Executors, Limit: known(s.Limit),
 	}
 	for _, p := range s.Partitions[:min(len(s.Partitions), maxStreamPartitions)] {
 		clipped.Partitions = append(clipped.Partitions, &pb.StreamPartition{

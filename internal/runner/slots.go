@@ -32,7 +32,7 @@ func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string
 	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool {
 		return !runsUsersCode(s) || api.SharesProcess(s.GetPython(), s.GetPythonOptions())
 	})
-	if wanted <= local.Slots || len(stages) == 0 || spec.GetFollow() != nil {
+	if wanted <= local.Slots || len(stages) == 0 {
 		return local.Slots, ""
 	}
 	most, cause := embedded.MaxSlots, "one machine"

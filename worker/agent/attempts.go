@@ -16,6 +16,7 @@ func (a *Agent) start(lease session.Lease) {
 	r := lease.Work.(*running)
 	r.ctx, r.cancel = context.WithCancelCause(a.ctx)
 	r.after = a.before(r.lease.GetRange().GetJob())
+	r.live.WantsSlots = func() { a.post(func() { a.step(session.Progressed{}) }) }
 	a.running[lease.Fence] = r
 	if lease.Guest {
 		a.workers.Go(func() { a.attempt(r) })

@@ -14,6 +14,9 @@ import (
 
 // Live is the progress of a running attempt. Its zero value is ready.
 type Live struct {
+	// WantsSlots is called when a stream wants more slots than before; may be nil.
+	WantsSlots func()
+
 	records, bytes                    atomic.Int64
 	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
 	rateWait                          atomic.Int64 // nanoseconds that calls have waited for the job's rate
@@ -62,8 +65,12 @@ func (l *Live) setStatus(text string) {
 
 func (l *Live) setStream(status *pb.StreamStatus) {
 	l.mu.Lock()
-	defer l.mu.Unlock()
+	grows := status.GetWantedSlots() > max(l.stream.GetWantedSlots(), 1)
 	l.stream = status
+	l.mu.Unlock()
+	if grows && l.WantsSlots != nil {
+		l.WantsSlots()
+	}
 }
 
 // count adds to a counter; counters beyond the limit are dropped.

@@ -55,6 +55,9 @@ type DrainAsked struct {
 	Within time.Duration
 }
 
+// Progressed reports progress that the coordinator should learn before the next heartbeat is due.
+type Progressed struct{}
+
 // Ticked reports that time has passed. It is the first event, and the answer to each WakeAt.
 type Ticked struct{}
 
@@ -64,6 +67,7 @@ func (Led) event()        {}
 func (Received) event()   {}
 func (Finished) event()   {}
 func (DrainAsked) event() {}
+func (Progressed) event() {}
 func (Ticked) event()     {}
 
 // Effect is an order for the shell: one of the types below, by value. The shell executes effects in

@@ -187,6 +187,9 @@ func (m *Machine) confirmed(a *Attached) {
 	}
 }
 
+// progressWithin is the delay of the heartbeat after Progressed. It bounds the rate of such heartbeats.
+const progressWithin = 50 * time.Millisecond
+
 // beat sends a heartbeat when one is due. While short leases run, it sends extra ones to measure
 // the round trip.
 func (m *Machine) beat() {

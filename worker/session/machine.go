@@ -79,6 +79,8 @@ func (m *Machine) take(e Event) {
 		m.finished(e)
 	case DrainAsked:
 		m.startDrain(e.Within)
+	case Progressed:
+		m.link.nextBeat = min(m.link.nextBeat, m.now.Add(progressWithin))
 	case Ticked:
 		m.woken = false // if the tick came early, announce repeats the WakeAt
 	}

@@ -79,6 +79,8 @@ func eventOf(t *testing.T, m *Machine, words []string) Event {
 	switch words[0] {
 	case "tick":
 		return Ticked{}
+	case "progressed":
+		return Progressed{}
 	case "opened":
 		return Opened{Number(number(t, words[1]))}
 	case "led":

@@ -13,6 +13,7 @@ const (
 	KindMerge       = pb.LeaseKind_LEASE_KIND_MERGE
 	KindHalve       = pb.LeaseKind_LEASE_KIND_HALVE
 	KindSetAside    = pb.LeaseKind_LEASE_KIND_SET_ASIDE
+	KindExecute     = pb.LeaseKind_LEASE_KIND_EXECUTE
 )
 
 // Class is how an attempt ended.

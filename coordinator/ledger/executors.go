@@ -1,0 +1,175 @@
+package ledger
+
+import (
+	"cmp"
+	"iter"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// A stream's keeper reports how many slots it wants. Each slot beyond its own is an executor: a lease
+// that runs the slices which the keeper sends it, and ends by itself after some seconds. An executor has
+// no output and no fact in the log. Its task is in no list of its stage, and is never retried: the stream
+// simply lacks an executor again.
+
+const (
+	// maxStreamSlots bounds the slots that one stream may want.
+	maxStreamSlots = 1024
+	// executorPause is the least time between the grants of an executor and of its successor. Without it, a
+	// worker whose executors end at once would get them in a busy loop.
+	executorPause = time.Second
+)
+
+// executors is the state of a stream's executors.
+type executors struct {
+	leases   []*lease   // in grant order
+	excluded exclusions // workers whose executors have failed
+}
+
+// executes reports whether the lease is an executor.
+func (x *lease) executes() bool { return x.kind == plan.KindExecute }
+
+// mostExecutors is the limit on a stream's executors. It leaves room for the keeper.
+func (l *Ledger) mostExecutors(k *work) int {
+	return min(cmp.Or(k.concurrency(), maxStreamSlots), maxStreamSlots, l.coresFor(k)) - 1
+}
+
+// executorsWanted is the number of executors that a stream should have. It is 0 without a keeper.
+func (l *Ledger) executorsWanted(k *work) int {
+	if k.stream.GetWantedSlots() <= 1 || k.keeper() == nil {
+		return 0
+	}
+	return min(int(k.stream.WantedSlots)-1, l.mostExecutors(k))
+}
+
+// lacksExecutor reports whether a stage should get another executor now.
+func (l *Ledger) lacksExecutor(k *work) bool {
+	if k.withheld > 0 && k.concurrency() > 0 { // the previous leader's executors may fill the limit
+		return false
+	}
+	return len(k.executors.leases) < l.executorsWanted(k)
+}
+
+// newExecutor returns the task for a stream's next executor. Its range only names the stage.
+func (k *work) newExecutor() *task {
+	return &task{work: k, kind: plan.KindExecute, to: 1, excluded: k.executors.excluded}
+}
+
+// addExecutor notes a new or adopted executor.
+func (l *Ledger) addExecutor(x *lease) {
+	k := x.task.work
+	k.job.batches++
+	x.task.number = k.job.batches
+	if k.executors.leases = append(k.executors.leases, x); len(k.executors.leases) == 1 {
+		l.executing = append(l.executing, k)
+	}
+}
+
+// removeExecutor notes the end of an executor.
+func (l *Ledger) removeExecutor(x *lease, how ending) {
+	k := x.task.work
+	if k.executors.leases = without(k.executors.leases, x); len(k.executors.leases) == 0 {
+		l.executing = without(l.executing, k)
+	}
+	if x.running {
+		k.job.time.Useful += x.slotTime(x.age(l.now))
+	}
+	if how == crashed {
+		l.excludeExecutors(x, exclusion{class: plan.ClassExpired, until: l.now.Add(l.cfg.Fleet.Lease)})
+	}
+	l.newWork = true
+}
+
+// endExecutors revokes all executors of a stage.
+func (l *Ledger) endExecutors(k *work, reason string) {
+	for len(k.executors.leases) > 0 {
+		l.end(k.executors.leases[0], superseded, reason)
+	}
+}
+
+// executorReported handles an executor's outcome. A failure costs the job no attempt: the keeper runs the
+// same steps, and fails too if the job is at fault.
+func (l *Ledger) executorReported(x *lease, o *pb.Outcome) {
+	how, pause := reported, exclusion{class: plan.ClassRetryable, until: x.granted.Add(executorPause)}
+	switch {
+	case plan.Succeeded(o.Class):
+		l.keepProcess(x, o.Loading.AsDuration())
+	case o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled:
+		how = returned
+	case plan.OfWorker(o.Class):
+		l.totals.Failed[o.Class]++
+		pause = exclusion{class: o.Class, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(x.worker)}
+	default:
+		l.totals.Failed[o.Class]++
+		pause.until = l.now.Add(l.cfg.Fleet.Lease)
+	}
+	l.excludeExecutors(x, pause)
+	x.report = o
+	l.end(x, how, "")
+}
+
+// excludeExecutors bars an executor's worker from further ones, unless it is barred for longer.
+func (l *Ledger) excludeExecutors(x *lease, e exclusion) {
+	list, w := &x.task.work.executors.excluded, x.worker
+	if old := list.find(w, l.now); e.until <= l.now || old != nil && old.until >= e.until {
+		return
+	}
+	e.worker, e.incarnation = w.Worker, w.Incarnation
+	*list = slices.DeleteFunc(slices.Clone(*list), func(old exclusion) bool { return old.until <= l.now }) // tasks share the list
+	list.add(e)
+	l.scheduleJob(x.task.work.job, e.until, func(*job) { l.newWork = true })
+}
+
+// inheritedExecutor returns a task for an executor of an earlier leader, or nil if it must end.
+func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *task {
+	j := l.jobs[r.Job]
+	inherited := f.Log == l.log && f.Term < l.term && l.state.BasisIntact(f)
+	if !inherited || j == nil || f.Basis < j.Basis {
+		return nil
+	}
+	k := j.work
+	if !k.isSerial() || k.stage != r.Stage || len(k.executors.leases) >= l.mostExecutors(k) {
+		return nil
+	}
+	return k.newExecutor()
+}
+
+// fairTurns is turns, except that a stream that lacks an executor goes after the jobs of its share that
+// run fewer slots by weight. A stream needs its slots at every moment, so its past work doesn't count.
+func (l *Ledger) fairTurns(w *workers.Worker) iter.Seq[*job] {
+	return func(yield func(*job) bool) {
+		var streams []*job // of one share, by compareRunning
+		yieldBefore := func(j *job) bool {
+			for ; len(streams) > 0; streams = streams[1:] {
+				if s := streams[0]; j != nil && j.share == s.share && (l.lacksExecutor(j.work) || compareRunning(j, s) < 0) {
+					break
+				}
+				if !yield(streams[0]) {
+					return false
+				}
+			}
+			return true
+		}
+		for j := range l.turns(w) {
+			if !yieldBefore(j) {
+				return
+			}
+			if l.lacksExecutor(j.work) {
+				i, _ := slices.BinarySearchFunc(streams, j, compareRunning)
+				streams = slices.Insert(streams, i, j)
+			} else if !yield(j) {
+				return
+			}
+		}
+		yieldBefore(nil)
+	}
+}
+
+// compareRunning orders jobs by their running slots, divided by their weights.
+func compareRunning(a, b *job) int {
+	return cmp.Compare(float64(a.running)/float64(a.weight), float64(b.running)/float64(b.weight))
+}

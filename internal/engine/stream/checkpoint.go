@@ -12,7 +12,6 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
@@ -82,101 +81,6 @@ func (k *keeper) adopt(ctx context.Context, data []byte) error {
 		k.ahead = m
 	}
 	return nil
-}
-
-// patience is how long a replay waits for records that were read before.
-const patience = time.Minute
-
-// catchUp replays the input between the checkpoint and the sink's mark, without writing results. If the
-// lease ends first, the next lease continues.
-func (l *lease) catchUp() error {
-	if l.ahead == nil {
-		return nil
-	}
-	for _, e := range append(l.ahead.Ends, end{Epoch: l.ahead.Epoch, Positions: l.ahead.Positions, Ended: l.ahead.Ended}) {
-		if e.Epoch <= l.Epoch {
-			continue
-		}
-		if there, err := l.replay(e.Positions); err != nil || !there {
-			return err
-		}
-		if e.Ended > l.Ended {
-			if err := l.kept.drop(l.ctx, int64(e.Ended)); err != nil {
-				return err
-			}
-			l.Ended = e.Ended
-		}
-		if e.NewTables { // a later checkpoint had them, such as one of the replaced job
-			l.tables.refresh(l.ctx, l.a)
-		}
-		l.Epoch = e.Epoch
-	}
-	l.progress, l.ends, l.since = l.ahead.progress, l.ahead.Ends, l.ahead.After
-	l.kept.pending = l.kept.pending && l.ahead.Pending
-	l.ahead = nil
-	return nil
-}
-
-// replay adds the records up to some positions to the state. It reports whether it has reached them before
-// the lease is over.
-func (l *lease) replay(until sources.Positions) (there bool, err error) {
-	late := time.NewTimer(patience)
-	defer late.Stop()
-	for {
-		_, _, ended, err := l.buffer.Waiting()
-		if err != nil {
-			return false, err
-		}
-		pieces := l.buffer.Take(l.pace.Most(), time.Now(), until)
-		if len(pieces) > 0 {
-			e := l.newEpoch()
-			err := e.consume(pieces)
-			if err == nil {
-				err = l.kept.add(l.ctx, e.made.Records)
-			}
-			if e.made.Release(); err != nil {
-				return false, err
-			}
-			e.count()
-			if !l.prepares() && !time.Now().Before(l.until) {
-				return false, nil
-			}
-			late.Reset(patience)
-			continue
-		}
-		missing := sources.Positions{}
-		for fragment, at := range until {
-			if l.Positions[fragment] < at {
-				missing[fragment] = at
-			}
-		}
-		if len(missing) == 0 {
-			return true, nil
-		}
-		if ended { // The missing records can't come any more.
-			late.Reset(0)
-		}
-		select {
-		case <-l.buffer.News():
-		case <-late.C:
-			for name, at := range missing {
-				if !l.skips(name) {
-					return false, fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) goes on without it", name, l.Positions[name], at)
-				}
-				l.Positions[name] = at
-			}
-			late.Reset(patience)
-		case <-l.ctx.Done():
-			return false, context.Cause(l.ctx)
-		}
-	}
-}
-
-// skips reports whether a replay may leave out a fragment that is gone, such as a log that was compressed.
-// A job that replaces another always may.
-func (k *keeper) skips(fragment string) bool {
-	rests, known := k.buffer.Fragments()[fragment]
-	return (!known || !rests.IsZero()) && (k.prepares() || k.job.GetSpec().GetFollow().GetOnGap() == pb.Gap_GAP_SKIP)
 }
 
 // checkpoint is a line of JSON with the progress, followed by the snapshots of the tables, and by the
@@ -264,6 +168,42 @@ func (k *keeper) forgetDeleted(now time.Time) {
 	k.missing = missing
 }
 
+// A new keeper repeats the steps' work since the last checkpoint. So a lease ends after shortLease if
+// that work is at least muchWork, and a checkpoint is cheap.
+const (
+	shortLease = 2 * time.Second
+	muchWork   = time.Second
+	// smallState is the most rows of a cheap checkpoint, and smallTables the most bytes of its tables.
+	smallState  = 50_000
+	smallTables = 1 << 20
+)
+
+// savesCheaply reports whether the stream has a small state, and a checkpoint makes no file of results.
+func (k *keeper) savesCheaply() bool {
+	if k.kept == nil || k.gathers() {
+		return false
+	}
+	tables := int64(0)
+	for _, s := range k.tables.snapshots {
+		tables += s.Bytes
+	}
+	return k.kept.rows <= smallState && tables <= smallTables
+}
+
+// worthSaving reports whether the lease ends early, to keep a replay short.
+func (l *lease) worthSaving(now time.Time) bool {
+	return now.Sub(l.started) >= shortLease && l.work >= muchWork && l.savesCheaply()
+}
+
+// forgetEnds drops the ends that no replay needs, at a checkpoint. The previous checkpoint may still be
+// needed. So may earlier ones if leases are short, since a job that replaces this one takes time to prepare.
+func (k *keeper) forgetEnds(now time.Time) {
+	if now.Sub(k.savedAt) >= k.every {
+		k.ends = endsAfter(k.ends, k.saved)
+		k.since, k.saved, k.savedAt = k.saved, k.Epoch, now
+	}
+}
+
 // save writes a checkpoint for the next lease.
 func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	err := k.flush(ctx)
@@ -286,8 +226,7 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	if _, err := to.Write(append(line, '\n')); err != nil {
 		return err
 	}
-	k.ends = endsAfter(k.ends, k.saved) // the previous checkpoint may still be needed
-	k.since, k.saved = k.saved, k.Epoch
+	k.forgetEnds(time.Now())
 	if k.kept == nil {
 		return nil
 	}

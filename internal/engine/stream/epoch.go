@@ -25,37 +25,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// epoch is the records that are processed together.
-type epoch struct {
-	*lease
-	made streaming.Results       // rows or partials; the results, if the stream has no state
-	high map[string]clock.Micros // the highest time in each fragment
-
-	records, bytes, late int64
-}
-
-func (l *lease) newEpoch() *epoch { return &epoch{lease: l, high: map[string]clock.Micros{}} }
-
-// consume processes pieces, and advances the positions and the clock.
-func (e *epoch) consume(pieces []sources.Piece) error {
-	process := e.process
+// consume processes the slice.
+func (e *execution) consume() error {
 	if e.plan.GetWholeFiles() {
-		process = e.processFiles
-	} else if steps := e.plan.GetRows(); len(steps) > 0 && steps[0].GetCommand() != nil {
-		process = e.processByHeader
+		return e.processFiles(e.pieces)
 	}
-	if err := process(pieces); err != nil {
-		return err
+	if steps := e.plan.GetRows(); len(steps) > 0 && steps[0].GetCommand() != nil {
+		return e.processByHeader(e.pieces)
 	}
-	e.pass(pieces)
-	for fragment, high := range e.high {
-		e.clock.See(fragment, high)
-	}
-	return nil
+	return e.process(e.pieces)
 }
 
 // processByHeader processes CSV pieces with different headers separately, because a program gets only one header.
-func (e *epoch) processByHeader(pieces []sources.Piece) error {
+func (e *execution) processByHeader(pieces []sources.Piece) error {
 	from := 0
 	for i, p := range pieces {
 		if !slices.Equal(p.Columns, pieces[from].Columns) {
@@ -68,43 +50,29 @@ func (e *epoch) processByHeader(pieces []sources.Piece) error {
 	return e.process(pieces[from:])
 }
 
-// count reports the records that were read.
-func (e *epoch) count() {
-	e.a.Read(e.records, e.bytes)
-	if e.late > 0 {
-		e.a.Count("late", e.late)
-		e.dropped += e.late
-	}
-}
-
 // try runs the steps over pieces. It keeps their output and counts only if they pass.
-func (e *epoch) try(pieces []sources.Piece) (passed bool, err error) {
-	attempt := *e.a
-	part := (&lease{keeper: e.keeper, ctx: e.ctx, a: &attempt}).newEpoch()
-	attempt.Read = func(records, bytes int64) { part.records, part.bytes = part.records+records, part.bytes+bytes }
-	var bad []*processor.BadRecord
-	attempt.Skip = func(record *processor.BadRecord) error { bad = append(bad, record); return nil }
-	if err = part.run(pieces); err == nil {
-		e.add(part)
-		e.worked = true
-		for _, record := range bad {
-			err = errors.Join(err, e.a.Skip(record))
-		}
-		return true, err
+func (e *execution) try(pieces []sources.Piece) error {
+	part := e.newExecution(e.ctx, e.a, e.slice)
+	part.a.Count = e.a.Count
+	if err := part.run(pieces); err != nil {
+		part.made.Release()
+		return err
 	}
-	part.made.Release()
-	return false, err
+	e.add(part)
+	e.passed = true
+	e.worked.Store(true)
+	return nil
 }
 
 // process runs the steps over pieces. It finds a record that breaks them by bisection, and sets it
 // aside.
-func (e *epoch) process(pieces []sources.Piece) error {
-	passed, err := e.try(pieces)
-	if passed {
+func (e *execution) process(pieces []sources.Piece) error {
+	err := e.try(pieces)
+	failure, isData := breaks(err, e.again || e.job.GetSpec().GetSource().GetStdin())
+	if !isData || !e.maySkip || e.ctx.Err() != nil {
 		return err
 	}
-	failure, isData := breaks(err, e.a.Number > 1 || e.job.GetSpec().GetSource().GetStdin())
-	if !isData || !e.a.MaySkip || e.ctx.Err() != nil || !e.worked && e.broken == allAlike || len(pieces) == 1 && len(pieces[0].Text) == 0 {
+	if empty := len(pieces) == 1 && len(pieces[0].Text) == 0; empty || e.hopeless() {
 		return err
 	}
 	first, second := halves(pieces, e.dialect)
@@ -115,7 +83,8 @@ func (e *epoch) process(pieces []sources.Piece) error {
 		return e.process(second)
 	}
 	record := first[0]
-	e.records, e.bytes, e.broken = e.records+1, e.bytes+int64(len(record.Text)), e.broken+1
+	e.records, e.bytes = e.records+1, e.bytes+int64(len(record.Text))
+	e.broken.Add(1)
 	reason, _, _ := strings.Cut(strings.TrimPrefix(failure.Error(), "Invalid Input Error: "), "\n") // without the query's text
 	return e.a.Skip(format.NewBadRecord(record.Name, record.From, bytes.TrimRight(record.Text, "\r\n"), reason))
 }
@@ -124,8 +93,9 @@ func (e *epoch) process(pieces []sources.Piece) error {
 const allAlike = 20
 
 // add takes over the output of a part.
-func (e *epoch) add(part *epoch) {
+func (e *execution) add(part *execution) {
 	e.made.Take(&part.made)
+	e.bad = append(e.bad, part.bad...)
 	e.records, e.bytes, e.late = e.records+part.records, e.bytes+part.bytes, e.late+part.late
 	for fragment, high := range part.high {
 		if known, ok := e.high[fragment]; !ok || high > known {
@@ -178,7 +148,7 @@ func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []so
 }
 
 // run runs the steps over pieces.
-func (e *epoch) run(pieces []sources.Piece) (err error) {
+func (e *execution) run(pieces []sources.Piece) (err error) {
 	if e.plan.GetWindow() != nil {
 		err = e.timed(pieces)
 	} else {
@@ -190,15 +160,15 @@ func (e *epoch) run(pieces []sources.Piece) (err error) {
 	rows := e.made
 	defer rows.Release()
 	e.made = streaming.Results{}
-	if err = e.through(e.partial, records(rows.Records), &e.made); err == nil && hops(e.plan) {
-		e.made.Records = openHops(e.made.Records, max(e.Ended, e.Since))
+	if err = e.through(e.ctx, e.a, e.partial, records(rows.Records), &e.made); err == nil && hops(e.plan) {
+		e.made.Records = openHops(e.made.Records, max(e.bound, e.since))
 	}
 	return err
 }
 
 // timed makes the rows of each fragment and drops the late ones. Each fragment has its own
 // watermark, so the steps run once per fragment, unless one run's rows can be divided exactly.
-func (e *epoch) timed(pieces []sources.Piece) error {
+func (e *execution) timed(pieces []sources.Piece) error {
 	fragments, attempt := byFragment(pieces), *e.a
 	// The last step adds the time. Without another step, no record makes more than one row.
 	if len(fragments) > 1 && len(e.plan.GetRows()) == 1 {
@@ -223,7 +193,7 @@ func (e *epoch) timed(pieces []sources.Piece) error {
 
 // timedTogether runs the steps once and divides the rows by the fragments' record counts. It
 // returns false and adds no rows if a record made no row.
-func (e *epoch) timedTogether(fragments [][]sources.Piece) (divided bool, err error) {
+func (e *execution) timedTogether(fragments [][]sources.Piece) (divided bool, err error) {
 	counts, total := make([]int64, len(fragments)), int64(0)
 	for i, pieces := range fragments {
 		for _, p := range pieces {
@@ -276,7 +246,7 @@ func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordB
 }
 
 // input describes pieces to the first step.
-func (e *epoch) input(pieces []sources.Piece) processor.Input {
+func (e *execution) input(pieces []sources.Piece) processor.Input {
 	in := e.text
 	for _, p := range pieces {
 		if p.File != nil {
@@ -299,19 +269,19 @@ func (e *epoch) input(pieces []sources.Piece) processor.Input {
 }
 
 // through runs steps over records.
-func (l *lease) through(links []chain.Link, batches processor.Records, to processor.Output) error {
-	quiet := *l.a
+func (st *stateless) through(ctx context.Context, a *processor.Attempt, links []chain.Link, batches processor.Records, to processor.Output) error {
+	quiet := *a
 	quiet.Read = func(int64, int64) {} // these records are not the job's input
 	in := processor.Input{
-		Format: pb.Format_FORMAT_ARROW, MaxRecordBytes: l.dialect.MaxRecord,
+		Format: pb.Format_FORMAT_ARROW, MaxRecordBytes: st.dialect.MaxRecord,
 		Parts: []processor.Part{{Records: func(context.Context) processor.Records { return batches }}},
 	}
-	return chain.Run(l.ctx, &quiet, links, in, to)
+	return chain.Run(ctx, &quiet, links, in, to)
 }
 
 // addTimely takes over the rows whose window is open, and notes their highest time. The last two columns
 // are the time and the window's start.
-func (e *epoch) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err error) {
+func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err error) {
 	var left []arrow.RecordBatch
 	ahead := clock.At(time.Now().Add(clock.Ahead))
 	high, known := e.high[of.Fragment]
@@ -330,10 +300,10 @@ func (e *epoch) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err e
 				high = max(high, at)
 			}
 			start := clock.Micros(starts.Value(int(i)))
-			if start >= max(e.Ended, e.Since) {
+			if start >= max(e.bound, e.since) {
 				continue
 			}
-			if start >= e.Since {
+			if start >= e.since {
 				e.late++
 				err = errors.Join(err, e.setLate(of, batch.NewSlice(i, i+1), start))
 			}
@@ -359,7 +329,7 @@ func (e *epoch) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err e
 }
 
 // setLate sets a late row aside, if the job asks for that.
-func (e *epoch) setLate(of *sources.Piece, row arrow.RecordBatch, start clock.Micros) error {
+func (e *execution) setLate(of *sources.Piece, row arrow.RecordBatch, start clock.Micros) error {
 	defer row.Release()
 	if !e.job.GetSpec().GetFollow().GetKeepLate() {
 		return nil
@@ -379,27 +349,39 @@ func (l *lease) keep(rows []arrow.RecordBatch) error {
 	if err := l.kept.settle(l.ctx); err != nil {
 		return err
 	}
-	if !l.defers() {
-		if err := l.finalizePending(); err != nil {
-			return err
-		}
+	if l.defers() {
+		return nil
 	}
-	if l.plan.GetWindow() != nil {
-		return l.end()
-	}
-	return nil
+	return l.finalizePending()
 }
 
-// end closes the windows that the watermark has passed.
+// end closes the windows that the watermark has passed. If slices are out, the close waits behind them in the
+// queue, so that a slow executor makes no record late.
 func (l *lease) end() error {
 	mark, idle := l.clock.Watermark()
 	if mark <= l.Ended || mark == clock.Never {
 		return nil
 	}
 	start, err := l.kept.window(l.ctx, int64(mark))
-	if err != nil || clock.Micros(start) <= l.Ended {
+	if err != nil || clock.Micros(start) <= max(l.Ended, l.crew.queue.Bound()) {
 		return err
 	}
+	if l.crew.queue.Len() == 0 {
+		return l.closeBefore(start, idle)
+	}
+	// Later slices rely on the bound, so only a close that is sure to reach it may be queued.
+	sure := !idle
+	if sure && l.webhook != nil && l.Ended == clock.Never { // see endEmpty
+		_, sure, err = l.kept.start(l.ctx, "min", start)
+	}
+	if sure {
+		l.crew.queue.Close(&task{}, clock.Micros(start))
+	}
+	return err
+}
+
+// closeBefore closes the windows that start before a time, in the way that the sink needs.
+func (l *lease) closeBefore(start int64, idle bool) error {
 	if l.webhook == nil || l.plan.GetChanges() {
 		return l.endBefore(start, idle)
 	}
@@ -474,5 +456,5 @@ func (l *lease) endBefore(start int64, idle bool) error {
 
 // finalize turns the state of some groups into results.
 func (l *lease) finalize(groups processor.Records) error {
-	return l.through(l.merge, groups, &l.results)
+	return l.through(l.ctx, l.a, l.merge, groups, &l.results)
 }

@@ -14,9 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
-	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
@@ -25,27 +23,27 @@ import (
 // keeper holds a stream's input, state and sink, from one lease to the next.
 type keeper struct {
 	progress
-	plan *pb.StreamStep
-	job  *pb.JobContext
+	*stateless
 
-	buffer  *sources.Buffer
-	text    processor.Input // describes the input to the steps, without parts
-	dialect *reader.Dialect
-	began   time.Time          // when the reading began
-	halt    <-chan struct{}    // closed when the job is to stop
-	stop    context.CancelFunc // ends the reading
-	done    chan struct{}      // closed when that has ended
+	crew   *crew
+	own    *ownExecutor
+	slices pace.Slices
+	usual  usualSlice
 
-	rows, partial, merge []chain.Link
-	kept                 *kept // nil if the stream has no state
-	tables               *tables
-	sink                 streaming.Sink
-	webhook              *streaming.Webhook // the sink, if it is one
-	clock                *clock.Clock
-	pace                 pace.Pace
-	delay                time.Duration // the minimum age of records
-	worked               bool          // a record has passed the steps
-	broken               int           // how many records have failed
+	buffer *sources.Buffer
+	began  time.Time          // when the reading began
+	halt   <-chan struct{}    // closed when the job is to stop
+	stop   context.CancelFunc // ends the reading
+	done   chan struct{}      // closed when that has ended
+
+	merge   []chain.Link
+	kept    *kept // nil if the stream has no state
+	tables  *tables
+	sink    streaming.Sink
+	webhook *streaming.Webhook // the sink, if it is one
+	clock   *clock.Clock
+	pace    pace.Pace
+	delay   time.Duration // the minimum age of records
 
 	statusAt time.Time         // when it last set its status
 	came     int64             // records since then
@@ -59,12 +57,15 @@ type keeper struct {
 	moved   sources.Positions // of the fragments that were read since the last end
 	missing map[string]int64  // see progress.Missing
 
-	ends         []end     // after the epoch `since`
-	since, saved uint64    // the epochs of the last two checkpoints
-	ahead        *mark     // the sink's, if the state must catch up with it; otherwise nil
-	resumable    bool      // a later job continues when the input has ended
-	first        bool      // this is the job's first lease
-	old          *progress // of the replaced job, if its state can't be reused
+	ends         []end         // after the epoch `since`
+	since, saved uint64        // the epochs of two checkpoints; see forgetEnds
+	savedAt      time.Time     // of the second
+	every        time.Duration // the usual length of a lease
+	queued       end           // the last end that a replay has queued
+	ahead        *mark         // the sink's, if the state must catch up with it; otherwise nil
+	resumable    bool          // a later job continues when the input has ended
+	first        bool          // this is the job's first lease
+	old          *progress     // of the replaced job, if its state can't be reused
 }
 
 // delayedBytes is the size of the buffer for a job with a delay.
@@ -77,11 +78,14 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 			Job: job.GetJobId(), Plan: stateDigest(plan), Window: digest(&pb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
 			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never,
 		},
-		plan: plan, job: job, buffer: sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),
+		stateless: &stateless{plan: plan, job: job},
+		buffer:    sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),
 		clock:  clock.New(durationOr(follow.GetLate(), DefaultLate), durationOr(follow.GetIdle(), DefaultIdle)),
 		tables: &tables{readers: map[string]tableReader{}, snapshots: map[string]*snapshot{}},
 		pace:   pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
 	}
+	k.crew, k.own, k.slices.Target = newCrew(k.learn), &ownExecutor{steps: k.stateless}, k.pace.Ceiling
+	k.crew.queue.Speculate = job.GetSpec().GetSpeculate()
 	maps.Copy(k.Positions, plan.GetStart())
 	if plan.Since != nil {
 		k.Since = clock.Micros(plan.GetSince())
@@ -100,10 +104,9 @@ func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Durati
 }
 
 // read begins to read the input.
-func (k *keeper) read(input sources.Source) (err error) {
-	k.text = source.NewReader(k.job.GetSpec().GetSource(), k.job.GetPlan(), source.Options{}).Input(nil)
-	if k.dialect, err = format.DialectOf(k.text); err != nil {
-		return err
+func (k *keeper) read(input sources.Source) {
+	if spreads(k.plan) {
+		k.buffer.Dialect = k.dialect
 	}
 	text := sources.Text{Dialect: *k.dialect, WholeFiles: k.plan.GetWholeFiles(), Envelope: envelopeColumns(k.plan)}
 	if text.Header {
@@ -116,7 +119,6 @@ func (k *keeper) read(input sources.Source) (err error) {
 		defer close(k.done)
 		k.buffer.End(input.Run(ctx, text, from, k.buffer))
 	}()
-	return nil
 }
 
 func (k *keeper) close() error {
@@ -124,7 +126,8 @@ func (k *keeper) close() error {
 		k.stop()
 		<-k.done
 	}
-	errs := []error{chain.Close(k.rows), chain.Close(k.partial), chain.Close(k.merge)}
+	k.crew.close()
+	errs := []error{k.stateless.close(), chain.Close(k.merge)}
 	k.waiting.Release()
 	if k.kept != nil {
 		errs = append(errs, k.kept.close())
@@ -142,6 +145,9 @@ type lease struct {
 	a       *processor.Attempt
 	until   time.Time
 	started time.Time
+	applied time.Time         // when the last epoch began, or else the lease
+	went    bool              // it has applied a slice
+	work    time.Duration     // of the steps, for these slices
 	dropped int64             // late records
 	results streaming.Results // not yet committed
 }
@@ -150,6 +156,8 @@ type lease struct {
 // an extra file.
 func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.Duration) *lease {
 	l := &lease{keeper: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
+	l.applied = l.started
+	k.own.renew(a)
 	l.a.Skip = func(bad *processor.BadRecord) error {
 		if soon := time.Now().Add(asideWithin); !k.gathers() && soon.Before(l.until) {
 			l.until = soon
@@ -187,64 +195,6 @@ func (k *keeper) gathers() bool {
 	return is
 }
 
-// follow processes records until the lease is over or the input has ended.
-func (l *lease) follow() (ended bool, err error) {
-	timer := time.NewTimer(0)
-	defer timer.Stop()
-	for went := false; !l.Over; {
-		select {
-		case <-l.halt:
-			return true, nil
-		default:
-		}
-		if err := l.reportLost(); err != nil {
-			return false, err
-		}
-		size, since, ended, err := l.buffer.Waiting()
-		now := time.Now()
-		if now.Sub(l.statusAt) >= statusEvery {
-			l.measure(now)
-			l.statusAt = now
-			l.a.Status(l.status(size, since, now))
-			l.report(since, now)
-		}
-		due := since.Add(l.delay + l.pace.Interval())
-		ready := size > 0 && (ended && l.delay == 0 || size >= l.pace.Most() && !now.Before(since.Add(l.delay)) || !now.Before(due))
-		switch {
-		case err != nil:
-			return false, err
-		case ended && size == 0:
-			return true, l.finish()
-		case !now.Before(l.until) && (went || !ready): // even if more records wait
-			return false, nil
-		case ready:
-			if l.switchTables(now) {
-				return false, nil
-			}
-			if err := l.nextEpoch(now); err != nil {
-				return false, err
-			}
-			went = true
-			continue
-		}
-		if size == 0 {
-			if err := l.idle(); err != nil {
-				return false, err
-			}
-			due = now.Add(max(l.pace.Ceiling/2, 10*time.Millisecond))
-		}
-		timer.Reset(min(due.Sub(now), l.until.Sub(now)))
-		select {
-		case <-timer.C:
-		case <-l.buffer.News():
-		case <-l.halt:
-		case <-l.ctx.Done():
-			return false, context.Cause(l.ctx)
-		}
-	}
-	return true, nil
-}
-
 // reportLost reports the records that the source has missed or dropped.
 func (l *lease) reportLost() (err error) {
 	lost := l.buffer.Lost()
@@ -270,39 +220,16 @@ func (k *keeper) pass(pieces []sources.Piece) {
 	}
 }
 
-// tick tells the clock what the source knows.
+// tick tells the clock what the source knows. A fragment with slices in the queue is not idle.
 func (k *keeper) tick() {
 	heard := k.buffer.Heard() // first, so that the fragments are at least as new
-	k.clock.Update(k.buffer.Fragments(), heard)
-}
-
-// nextEpoch processes the waiting records, and commits their results.
-func (l *lease) nextEpoch(began time.Time) error {
-	pieces := l.buffer.Take(l.pace.Most(), began.Add(-l.delay), nil)
-	if len(pieces) == 0 {
-		return nil
+	quiet := k.buffer.Fragments()
+	for s := range k.crew.slices {
+		for _, p := range s.pieces {
+			quiet[p.Fragment] = time.Time{}
+		}
 	}
-	e := l.newEpoch()
-	defer e.made.Release()
-	if err := e.consume(pieces); err != nil {
-		return err
-	}
-	l.Epoch++
-	l.tick()
-	if l.kept == nil {
-		l.results, e.made = e.made, streaming.Results{}
-	} else if err := l.keep(e.made.Records); err != nil {
-		return err
-	}
-	if err := l.commit(); err != nil {
-		return err
-	}
-	e.count()
-	done, came := time.Now(), pieces[0].Came.Add(l.delay)
-	l.age, l.came = done.Sub(came), l.came+e.records
-	l.recent.addEpoch(e.records, began, done, l.age)
-	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: began.Sub(came), Took: done.Sub(began), Age: l.age})
-	return nil
+	k.clock.Update(quiet, heard)
 }
 
 // idle retries alerts and closes windows by the wall clock, while no records come.

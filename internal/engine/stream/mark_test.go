@@ -104,9 +104,10 @@ func TestDeletedFilesAreForgotten(t *testing.T) {
 			t.Fatal(err)
 		}
 		k.Positions = sources.Positions{"deleted": 1, "deleted~1": 1, "topic/0": 1}
-		if err := k.read(&sources.Files{Source: &pb.Source{Files: []string{folder}}, Ends: true}); err != nil {
+		if err := k.open(nil); err != nil {
 			t.Fatal(err)
 		}
+		k.read(&sources.Files{Source: &pb.Source{Files: []string{folder}}, Ends: true})
 		<-k.done
 		k.pass(k.buffer.Take(100, time.Now(), nil))
 		for _, want := range []int{4, 4, 2} {

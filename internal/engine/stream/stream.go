@@ -102,7 +102,7 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 			err = errors.Join(err, k.close())
 		}
 	}()
-	length := cmp.Or(s.deps.Every, checkpointEvery) >> min(a.Number-1, halvings)
+	length := k.every >> min(a.Number-1, halvings)
 	ended, err := newLease(ctx, k, a, length).run(out)
 	if err != nil {
 		return s.final(ctx, err)
@@ -182,6 +182,7 @@ func (s *step) Close() error {
 func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint) (_ *keeper, err error) {
 	k := newKeeper(s.plan, s.job)
 	k.halt, k.resumable, k.first = s.deps.Stop, s.deps.Resumable, a.Position == 0
+	k.every, k.own.tempDir = cmp.Or(s.deps.Every, checkpointEvery), s.deps.TempDir
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, k.close())
@@ -191,13 +192,11 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if k.tables.deps = s.deps; len(s.plan.GetKept()) > 0 {
 		makeStep = k.tables.makeStep
 	}
-	for _, c := range []struct {
-		links *[]chain.Link
-		steps []*pb.Step
-	}{{&k.rows, s.plan.GetRows()}, {&k.partial, s.plan.GetPartial()}, {&k.merge, s.plan.GetMerge()}} {
-		if *c.links, err = chain.New(c.steps, makeStep); err != nil {
-			return nil, err
-		}
+	if err = k.open(makeStep); err != nil {
+		return nil, err
+	}
+	if k.merge, err = chain.New(s.plan.GetMerge(), makeStep); err != nil {
+		return nil, err
 	}
 	if len(s.plan.GetKept()) > 0 {
 		o := duckdb.Options{Threads: a.Threads, MemoryBytes: a.MemoryBytes, TempDir: s.deps.TempDir, TimeZone: a.TimeZone}
@@ -236,5 +235,7 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if err != nil {
 		return nil, err
 	}
-	return k, k.read(input)
+	k.hire(1)
+	k.read(input)
+	return k, nil
 }

@@ -57,6 +57,7 @@ type tables struct {
 	snapshots map[string]*snapshot   // by tableKey
 
 	unsaved   bool      // no checkpoint has the snapshots yet
+	stale     bool      // the files have changed, and the snapshots wait for running slices
 	unused    bool      // no epoch has run since they changed
 	checked   bool      // the files were compared with them once
 	notBefore time.Time // the next comparison
@@ -109,14 +110,10 @@ func (ts *tables) complete(ctx context.Context, a *processor.Attempt) error {
 }
 
 // refresh reads the tables whose files have changed. A table that can't be read keeps its snapshot.
-// Programs and functions get new tables only once, because they must restart for that.
 func (ts *tables) refresh(ctx context.Context, a *processor.Attempt) {
 	for key, r := range ts.readers {
-		if ts.checked && r.step.GetSql() == nil {
-			continue
-		}
-		old, version := ts.snapshots[key], ts.version(ctx, r.table)
-		if version == "" || version == old.Version {
+		old, version := ts.snapshots[key], ts.newVersion(ctx, key)
+		if version == "" {
 			continue
 		}
 		if err := ts.read(ctx, a, key, version); err != nil && ctx.Err() == nil {
@@ -125,7 +122,20 @@ func (ts *tables) refresh(ctx context.Context, a *processor.Attempt) {
 			}
 		}
 	}
-	ts.checked = true
+	ts.checked, ts.stale = true, false
+}
+
+// newVersion returns the version of a table's files if its snapshot is to be replaced, and otherwise "".
+// Programs and functions get new tables only once, because they must restart for that.
+func (ts *tables) newVersion(ctx context.Context, key string) string {
+	r := ts.readers[key]
+	if ts.checked && r.step.GetSql() == nil {
+		return ""
+	}
+	if version := ts.version(ctx, r.table); version != ts.snapshots[key].Version {
+		return version
+	}
+	return ""
 }
 
 // version identifies a table's files and columns. It is empty if the files can't be listed.
@@ -223,21 +233,32 @@ func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
 	return nil
 }
 
-// switchTables reads the tables that have changed, if that is due before an epoch, and reports whether
-// any has. The lease must then end. Gathered results delay that, since a checkpoint makes them a file.
-func (l *lease) switchTables(now time.Time) bool {
+// tablesReady reports whether a slice may be cut with the current snapshots. If tables have changed, it reads
+// them once no slice runs, and the lease must then end. Gathered results delay that until the next lease,
+// since a checkpoint makes them a file.
+func (l *lease) tablesReady(now time.Time) bool {
 	ts := l.tables
 	if ts.unused {
 		ts.unused, ts.notBefore = false, now.Add(tablesPause)
 	}
-	if len(ts.readers) == 0 || now.Before(ts.notBefore) || !l.waiting.Empty() {
-		return false
+	if len(ts.readers) == 0 || now.Before(ts.notBefore) && !ts.stale {
+		return true
+	}
+	if !l.crew.queue.Drained() {
+		for key := range ts.readers {
+			ts.stale = ts.stale || ts.newVersion(l.ctx, key) != ""
+		}
+		ts.notBefore = now.Add(l.pace.Ceiling)
+		return !ts.stale || !l.waiting.Empty() && now.Before(l.until)
+	}
+	if !l.waiting.Empty() {
+		return true
 	}
 	if ts.refresh(l.ctx, l.a); ts.unsaved {
 		l.Epoch++
 		l.ends, l.moved = append(l.ends, end{Epoch: l.Epoch, Positions: l.moved, Ended: l.Ended, NewTables: true}), sources.Positions{}
 	}
-	return ts.unsaved
+	return !ts.unsaved
 }
 
 // snapshotStep runs a step with the current snapshots of its tables.

@@ -16,12 +16,12 @@ import (
 
 // processFiles runs the steps once for each piece, which is the new part of a file. A file that breaks the
 // steps is never cut. It fails the job, unless the job itself has a limit on bad records.
-func (e *epoch) processFiles(pieces []sources.Piece) error {
+func (e *execution) processFiles(pieces []sources.Piece) error {
 	for i, p := range pieces {
-		passed, err := e.try(pieces[i : i+1])
-		failure, isData := breaks(err, e.a.Number > 1)
+		err := e.try(pieces[i : i+1])
+		failure, isData := breaks(err, e.again)
 		switch {
-		case passed || !isData || e.ctx.Err() != nil:
+		case !isData || e.ctx.Err() != nil:
 		case e.job.GetSpec().GetLimits().GetMaxBad() == "":
 			err = processor.Fatal("%s: %v", p.Name, failure)
 		default:
@@ -36,7 +36,7 @@ func (e *epoch) processFiles(pieces []sources.Piece) error {
 }
 
 // filePart describes a piece whose bytes are still in its file.
-func (e *epoch) filePart(p sources.Piece) processor.Part {
+func (e *execution) filePart(p sources.Piece) processor.Part {
 	openAt := func(head []byte, from int64) func(context.Context) (io.ReadCloser, error) {
 		return func(context.Context) (io.ReadCloser, error) {
 			file, err := p.File.Open(from, p.To)
@@ -60,7 +60,7 @@ func (e *epoch) filePart(p sources.Piece) processor.Part {
 }
 
 // bounded limits the output of a whole file to the slot's memory, where it waits for its commit.
-func (e *epoch) bounded(to *streaming.Results) processor.Output {
+func (e *execution) bounded(to *streaming.Results) processor.Output {
 	if !e.plan.GetWholeFiles() {
 		return to
 	}

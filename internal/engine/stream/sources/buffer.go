@@ -59,6 +59,25 @@ func (p Piece) Cut(n int) (head, tail Piece) {
 	return head, tail
 }
 
+// fitting returns the length of the first records that fit into most bytes, or of the first record. It
+// never ends inside a message, where no position exists. Without a dialect, it returns the whole length.
+func (p *Piece) fitting(most int64, dialect *reader.Dialect) (n int) {
+	if dialect == nil || int64(len(p.Text)) <= most {
+		return len(p.Text)
+	}
+	if p.Ends == nil {
+		n, _ = dialect.Whole(p.Text[:most], false)
+		return max(n, dialect.End(p.Text, true))
+	}
+	for _, end := range p.Ends {
+		if n > 0 && int64(n+end.Bytes) > most {
+			return n
+		}
+		n += end.Bytes
+	}
+	return len(p.Text)
+}
+
 // until splits a piece at a position.
 func (p Piece) until(at int64) (head, tail Piece) {
 	if p.File != nil {
@@ -103,6 +122,8 @@ const maxBuffer = 8 << 20
 type Buffer struct {
 	// Most is how many bytes may wait before the source blocks.
 	Most int64
+	// Dialect lets Take split a piece that is too large; nil keeps pieces whole.
+	Dialect *reader.Dialect
 
 	lock      sync.Mutex
 	pieces    []Piece
@@ -323,27 +344,34 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 	defer b.lock.Unlock()
 	var taken, left []Piece
 	size := int64(0)
-	for i, p := range b.pieces {
+	rest := b.pieces
+	for full := false; len(rest) > 0 && !full; {
+		p := rest[0]
 		if len(taken) > 0 && size+p.size() > most || p.Came.After(before) {
-			left = append(left, b.pieces[i:]...)
 			break
 		}
-		if until != nil && until[p.Fragment] < p.To {
-			if at := until[p.Fragment]; at > p.From {
-				head, tail := p.until(at)
-				taken, p = append(taken, head), tail
-				size += head.size()
+		rest[0], rest = Piece{}, rest[1:]
+		var tails []Piece
+		if at := until[p.Fragment]; until != nil && at < p.To {
+			if at <= p.From {
+				left = append(left, p)
+				continue
 			}
-			left = append(left, p)
-			continue
+			head, tail := p.until(at)
+			p, tails = head, []Piece{tail}
 		}
-		taken = append(taken, p)
-		size += p.size()
+		if n := p.fitting(most, b.Dialect); n < len(p.Text) {
+			head, tail := p.Cut(n)
+			p, left, full = head, append(left, tail), true
+		}
+		taken, left, size = append(taken, p), append(left, tails...), size+p.size()
 	}
-	b.pieces, b.starved = left, until != nil && len(taken) == 0
-	b.bytes -= size
+	if b.pieces = rest; len(left) > 0 {
+		b.pieces = append(left, rest...)
+	}
+	b.bytes, b.starved = b.bytes-size, until != nil && len(taken) == 0
 	signal(b.room)
-	if len(b.pieces) > 0 {
+	if len(taken) > 0 && len(b.pieces) > 0 {
 		signal(b.news)
 	}
 	return together(taken)

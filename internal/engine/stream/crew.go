@@ -1,0 +1,180 @@
+package stream
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
+)
+
+// entry is a slice or a close in the queue.
+type entry = queue.Entry[*task]
+
+// task is the keeper's part of an entry in the queue.
+type task struct {
+	slice *slice // nil in a close
+	bytes int64
+	cut   time.Time
+
+	answer *answer // the first one
+	err    error   // came with it
+
+	recorded *end // the close that a replay repeats
+}
+
+// crew connects a keeper's queue with its executors. It outlives leases, so a checkpoint waits for no
+// slice. Only the keeper's goroutine touches the queue; other goroutines post events.
+type crew struct {
+	ctx     context.Context // ends with the keeper
+	stop    context.CancelFunc
+	running sync.WaitGroup
+
+	queue     *queue.Queue[*task]
+	executors map[queue.ExecutorID]executor
+	learn     func(bytes int64, took time.Duration) // is told of each answer that counts
+	failed    bool                                  // a slice has failed, so later ones are of no use
+
+	lock   sync.Mutex
+	events []func()
+	news   chan struct{} // an event was posted
+}
+
+func newCrew(learn func(bytes int64, took time.Duration)) *crew {
+	c := &crew{queue: queue.New[*task](rand.Text()), executors: map[queue.ExecutorID]executor{}, learn: learn, news: make(chan struct{}, 1)}
+	c.ctx, c.stop = context.WithCancel(context.Background())
+	return c
+}
+
+// post has the keeper's goroutine handle an event.
+func (c *crew) post(event func()) {
+	c.lock.Lock()
+	defer c.lock.Unlock()
+	c.events = append(c.events, event)
+	select {
+	case c.news <- struct{}{}:
+	default:
+	}
+}
+
+// collect handles the posted events.
+func (c *crew) collect() {
+	c.lock.Lock()
+	events := c.events
+	c.events = nil
+	c.lock.Unlock()
+	for _, event := range events {
+		event()
+	}
+}
+
+// join adds a remote executor, which gets slices until leave is called. Any goroutine may call both.
+func (c *crew) join(x executor) (leave func()) {
+	var id queue.ExecutorID
+	c.post(func() {
+		id = c.queue.Join(false)
+		c.executors[id] = x
+	})
+	return func() { c.post(func() { c.remove(id) }) }
+}
+
+func (c *crew) remove(id queue.ExecutorID) {
+	c.queue.Leave(id)
+	delete(c.executors, id)
+}
+
+// dispatch starts the slices that need a run, and reports whether there is room for another.
+func (c *crew) dispatch(now time.Time) (room bool) {
+	for _, order := range c.queue.Assign(now) {
+		x, s := c.executors[order.To], order.Slice.Value.slice
+		c.running.Go(func() {
+			got, err := x.execute(c.ctx, s)
+			if got == nil {
+				got = &answer{}
+			}
+			c.post(func() { c.answered(order.To, s.name, got, err) })
+		})
+	}
+	return !c.failed && c.queue.Room(now)
+}
+
+func (c *crew) answered(by queue.ExecutorID, name queue.Name, got *answer, err error) {
+	if errors.Is(err, errLost) {
+		c.remove(by)
+		c.queue.Return(by, name)
+		return
+	}
+	entry := c.queue.Answer(by, name, got.made.Size())
+	if entry == nil {
+		got.made.Release()
+		return
+	}
+	entry.Value.answer, entry.Value.err = got, err
+	c.failed = c.failed || err != nil
+	c.learn(entry.Value.bytes, got.took)
+}
+
+// slices yields the slices that are cut and not yet applied, oldest first.
+func (c *crew) slices(yield func(*slice) bool) {
+	for entry := range c.queue.All() {
+		if !entry.Close && !yield(entry.Value.slice) {
+			return
+		}
+	}
+}
+
+// close ends all runs, and drops their answers.
+func (c *crew) close() {
+	c.stop()
+	c.running.Wait()
+	c.collect()
+	for entry := range c.queue.All() {
+		if got := entry.Value.answer; got != nil {
+			got.made.Release()
+		}
+	}
+}
+
+// ownExecutor runs slices on the keeper's slot. A slice may outlast the lease in which it began, so it
+// uses nothing that ends with a lease.
+type ownExecutor struct {
+	steps   *stateless
+	tempDir string // holds the slices' temporary folders
+	attempt atomic.Pointer[processor.Attempt]
+}
+
+// hire lets the keeper's slot run n slices at once.
+func (k *keeper) hire(n int) {
+	for range n {
+		k.crew.executors[k.crew.queue.Join(true)] = k.own
+	}
+}
+
+// renew switches to a new lease, which then holds the programs' files and takes the logs.
+func (x *ownExecutor) renew(lease *processor.Attempt) {
+	a := *lease
+	if lease.Programs != nil {
+		folder, err := lease.Programs()
+		a.Programs = func() (string, error) { return folder, err }
+	}
+	x.attempt.Store(&a)
+}
+
+func (x *ownExecutor) execute(ctx context.Context, s *slice) (*answer, error) {
+	a, folder := *x.attempt.Load(), ""
+	if a.Log != nil {
+		a.Log = func(text []byte) { x.attempt.Load().Log(text) }
+	}
+	a.TempDir = sync.OnceValues(func() (_ string, err error) {
+		folder, err = os.MkdirTemp(x.tempDir, "temp-")
+		return folder, err
+	})
+	got, err := x.steps.runSlice(ctx, &a, s)
+	os.RemoveAll(folder) //nolint:errcheck // the worker removes its whole folder when it stops
+	return got, err
+}

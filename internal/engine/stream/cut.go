@@ -1,0 +1,103 @@
+package stream
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// spreads reports whether a stream is cut into small slices for many executors. Plain SQL is cheaper in
+// large epochs on the keeper's slot, and whole files can't be sent.
+func spreads(plan *pb.StreamStep) bool {
+	return !plan.GetWholeFiles() && slices.ContainsFunc(plan.GetRows(), func(s *pb.Step) bool {
+		return s.GetSql() == nil && s.GetRead() == nil && s.GetEncode() == nil
+	})
+}
+
+// nextSlice returns how many bytes the next slice may have, and how long a record waits for it to fill.
+func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
+	if spreads(k.plan) {
+		return k.slices.Size(behind), k.slices.Interval()
+	}
+	return k.pace.Most(), k.pace.Interval()
+}
+
+// nextCut returns when the next slice is due, and its largest size. The time is zero if no record waits.
+func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
+	size, since, ended, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
+	if size == 0 {
+		return due, 0
+	}
+	due = since.Add(k.delay)
+	most, interval := k.nextSlice(now.Sub(due) > k.pace.Ceiling)
+	if full := size >= most || ended && k.delay == 0; !full {
+		due = due.Add(interval)
+	}
+	if due.Before(now) {
+		return now, most
+	}
+	return due, most
+}
+
+// feed cuts the slices that are due, while executors have room. It returns when the next is due, or zero
+// if that depends on news.
+func (l *lease) feed(now time.Time) time.Time {
+	for l.crew.dispatch(now) && !l.halted() {
+		due, most := l.nextCut(now)
+		if !due.Equal(now) {
+			return due
+		}
+		if !l.tablesReady(now) || !l.cut(l.buffer.Take(most, now.Add(-l.delay), nil), now) {
+			break
+		}
+	}
+	return time.Time{}
+}
+
+// cut adds pieces to the queue as one slice, and reports whether there were any.
+func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
+	if len(pieces) == 0 {
+		return false
+	}
+	t := &task{cut: now}
+	for _, p := range pieces {
+		t.bytes += int64(len(p.Text))
+	}
+	entry := l.crew.queue.Cut(t, t.bytes, l.usual.expect(t.bytes))
+	t.slice = &slice{
+		name: entry.Name, pieces: pieces, bound: max(entry.Bound, l.Ended), since: l.Since, snapshots: maps.Clone(l.tables.snapshots),
+		maySkip: l.a.MaySkip, again: l.a.Number > 1, proven: l.worked.Load(),
+	}
+	return true
+}
+
+// learn notes how long the steps took for a slice.
+func (k *keeper) learn(bytes int64, took time.Duration) {
+	k.slices.Learn(bytes, took)
+	k.usual.learn(bytes, took)
+}
+
+// usualSlice is the moving average of recent slices.
+type usualSlice struct{ bytes, seconds float64 }
+
+func (u *usualSlice) learn(bytes int64, took time.Duration) {
+	weight := 0.2
+	if u.bytes == 0 {
+		weight = 1
+	}
+	u.bytes += weight * (float64(bytes) - u.bytes)
+	u.seconds += weight * (took.Seconds() - u.seconds)
+}
+
+// expect returns the time from sending a slice to its answer. It errs on the long side, because a
+// straggler costs a second run.
+func (u *usualSlice) expect(bytes int64) time.Duration {
+	const unknown, transport = time.Second, 20 * time.Millisecond
+	if u.bytes == 0 {
+		return unknown
+	}
+	return transport + time.Duration(u.seconds*max(float64(bytes)/u.bytes, 1)*float64(time.Second))
+}

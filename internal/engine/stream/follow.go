@@ -1,0 +1,255 @@
+package stream
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/stream/pace"
+)
+
+const (
+	// grace is how much longer a lease lasts if that may give it its first epoch.
+	grace = time.Second
+	// longestHold limits how long answers wait for later ones, to share a commit with them.
+	longestHold = 100 * time.Millisecond
+)
+
+// follow processes records until the lease is over or the input has ended.
+func (l *lease) follow() (ended bool, err error) {
+	for !l.Over {
+		if err := l.advance(); err != nil {
+			return false, err
+		}
+		size, since, ended, failure := l.buffer.Waiting()
+		if err := l.reportLost(); err != nil {
+			return false, err
+		}
+		now, empty := time.Now(), l.crew.queue.Len() == 0
+		if now.Sub(l.statusAt) >= statusEvery {
+			since = l.oldest(since)
+			l.measure(now)
+			l.statusAt = now
+			l.a.Status(l.status(size, since, now))
+			l.report(since, now)
+		}
+		switch {
+		case empty && l.halted():
+			return true, nil
+		case failure != nil:
+			return false, failure
+		case empty && ended && size == 0:
+			return true, l.finish()
+		case l.checkpointDue(now):
+			return false, nil
+		case empty && size == 0:
+			if err := l.idle(); err != nil {
+				return false, err
+			}
+		}
+		next := l.feed(time.Now())
+		if l.tables.unsaved {
+			return false, nil
+		}
+		if err := l.wait(now, next, l.epochDue()); err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// halted reports whether the job is to stop. The slices that are cut still finish.
+func (k *keeper) halted() bool {
+	select {
+	case <-k.halt:
+		return true
+	default:
+		return false
+	}
+}
+
+// oldest returns when the oldest record came that is not applied yet, given the oldest in the buffer.
+func (k *keeper) oldest(buffered time.Time) time.Time {
+	for s := range k.crew.slices {
+		return s.pieces[0].Came
+	}
+	return buffered
+}
+
+// checkpointDue reports whether the lease is over, even if records wait or slices run.
+func (l *lease) checkpointDue(now time.Time) bool {
+	switch {
+	case now.Before(l.until):
+		return l.worthSaving(now)
+	case l.crew.queue.Len() == 0:
+		due, _ := l.nextCut(now)
+		return l.went || !due.Equal(now)
+	case l.tables.stale && l.gathers(): // the next lease must begin without results; see tablesReady
+		return false
+	}
+	return l.went || now.Sub(l.until) >= grace
+}
+
+// wait returns when there is news, at the first of some times that is not zero, or when the lease needs a
+// look. Now is the time of the caller's last look.
+func (l *lease) wait(now time.Time, times ...time.Time) error {
+	next := now.Add(min(max(l.pace.Ceiling/2, 10*time.Millisecond), statusEvery))
+	if l.until.After(now) {
+		times = append(times, l.until)
+	}
+	for _, at := range append(times, l.crew.queue.Due(now)) {
+		if !at.IsZero() && at.Before(next) {
+			next = at
+		}
+	}
+	records, halt := l.buffer.News(), l.halt
+	if !l.crew.queue.Room(now) {
+		records = nil
+	}
+	if l.crew.queue.Len() > 0 || l.ahead != nil {
+		halt = nil
+	}
+	select {
+	case <-time.After(time.Until(next)):
+	case <-l.crew.news:
+	case <-records:
+	case <-halt:
+	case <-l.ctx.Done():
+	}
+	return context.Cause(l.ctx)
+}
+
+// epochDue returns when the answered front of the queue is applied; zero if there is none.
+func (l *lease) epochDue() time.Time {
+	switch l.crew.queue.Ready() {
+	case 0:
+		return time.Time{}
+	case l.crew.queue.Len():
+		return l.applied
+	}
+	return l.applied.Add(min(l.pace.Ceiling/10, longestHold))
+}
+
+// advance takes the executors' answers, and applies them if an epoch is due.
+func (l *lease) advance() error {
+	l.crew.collect()
+	now := time.Now()
+	if due := l.epochDue(); due.IsZero() || due.After(now) {
+		return nil
+	}
+	if spreads(l.plan) { // the executors work during the commit
+		l.feed(now)
+	}
+	l.applied = now
+	return l.nextEpoch()
+}
+
+// epoch is consecutive answers that are applied and committed together.
+type epoch struct {
+	made      streaming.Results // not yet in the state or the results
+	came, cut time.Time         // of its first slice
+
+	records, bytes, late int64
+}
+
+// gather moves the answers at the front of the queue into an epoch. It ends after a close or a failed
+// slice, and returns that.
+func (l *lease) gather(e *epoch) (last *entry, err error) {
+	for {
+		last = l.crew.queue.Pop()
+		if last == nil || last.Close || last.Value.err != nil {
+			return last, nil
+		}
+		t, got := last.Value, last.Value.answer
+		e.made.Take(&got.made)
+		if err := l.account(got); err != nil {
+			return nil, err
+		}
+		if e.cut.IsZero() {
+			e.came, e.cut = t.slice.pieces[0].Came.Add(l.delay), t.cut
+		}
+		e.records, e.bytes, e.late = e.records+got.records, e.bytes+got.bytes, e.late+got.late
+		l.pass(t.slice.pieces)
+		for fragment, high := range got.high {
+			l.clock.See(fragment, high)
+		}
+		if got.passed {
+			l.worked.Store(true)
+		}
+		l.went, l.work = true, l.work+got.took
+	}
+}
+
+// account reports an answer's custom counters, and sets its bad records aside.
+func (l *lease) account(got *answer) error {
+	for name, delta := range got.counters {
+		l.a.Count(name, delta)
+	}
+	for _, record := range got.bad {
+		if err := l.a.Skip(record); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// failure returns the error of the entry that ended an epoch, which may be nil.
+func (l *lease) failure(last *entry) error {
+	if last == nil || last.Close {
+		return nil
+	}
+	return cmp.Or(l.account(last.Value.answer), last.Value.err)
+}
+
+// count reports the records that an epoch has read.
+func (l *lease) count(e *epoch) {
+	l.a.Read(e.records, e.bytes)
+	if e.late > 0 {
+		l.a.Count("late", e.late)
+		l.dropped += e.late
+	}
+}
+
+// nextEpoch applies the answered front of the queue, and commits its results.
+func (l *lease) nextEpoch() error {
+	e := &epoch{}
+	defer e.made.Release()
+	last, err := l.gather(e)
+	if err != nil {
+		return err
+	}
+	l.Epoch++
+	if l.kept == nil {
+		l.results.Take(&e.made)
+	} else if err := l.keep(e.made.Records); err != nil {
+		return err
+	}
+	if last != nil && last.Value.err != nil { // no window closes, since the failed slice is not in the queue any more
+		return cmp.Or(l.conclude(e), l.failure(last))
+	}
+	if last != nil {
+		if err := l.closeBefore(int64(last.Bound), false); err != nil {
+			return err
+		}
+	}
+	if l.tick(); l.plan.GetWindow() != nil {
+		if err := l.end(); err != nil {
+			return err
+		}
+	}
+	return l.conclude(e)
+}
+
+// conclude commits an epoch's results, and measures it.
+func (l *lease) conclude(e *epoch) error {
+	if err := l.commit(); err != nil || e.cut.IsZero() {
+		return err
+	}
+	l.count(e)
+	done := time.Now()
+	l.age, l.came = done.Sub(e.came), l.came+e.records
+	l.recent.addEpoch(e.records, e.cut, done, l.age)
+	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: e.cut.Sub(e.came), Took: done.Sub(e.cut), Age: l.age})
+	return nil
+}

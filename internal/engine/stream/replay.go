@@ -1,0 +1,140 @@
+package stream
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// patience is how long a replay waits for records that were read before.
+const patience = time.Minute
+
+// catchUp replays the input between the checkpoint and the sink's mark, without writing results. It cuts at
+// each recorded end and at the mark, so that the same records are late. If the lease ends first, the next
+// lease continues.
+func (l *lease) catchUp() error {
+	if l.ahead == nil {
+		return nil
+	}
+	ends := append(slices.Clip(l.ahead.Ends), end{Epoch: l.ahead.Epoch, Positions: l.ahead.Positions, Ended: l.ahead.Ended})
+	for l.Epoch < l.ahead.Epoch {
+		_, _, ended, err := l.buffer.Waiting()
+		if err != nil {
+			return err
+		}
+		l.crew.collect()
+		now := time.Now()
+		if l.crew.queue.Ready() > 0 {
+			if err := l.replayEpoch(); err != nil {
+				return err
+			}
+			l.applied = now
+			continue
+		}
+		if l.went && !l.prepares() && !now.Before(l.until) {
+			return nil
+		}
+		missing := l.feedReplay(ends, now)
+		if gone := ended || now.Sub(l.applied) >= patience; gone && l.crew.queue.Len() == 0 && len(missing) > 0 {
+			err = l.skipGone(missing)
+			l.applied = now
+		} else if l.crew.queue.Ready() == 0 {
+			err = l.wait(now)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	l.progress, l.ends, l.since = l.ahead.progress, l.ahead.Ends, l.ahead.After
+	l.kept.pending = l.kept.pending && l.ahead.Pending
+	l.ahead = nil
+	return nil
+}
+
+// feedReplay queues slices and recorded closes, while executors have room. If the source holds it up, it
+// returns the positions that it has yet to reach.
+func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions) {
+	for l.crew.dispatch(now) {
+		ends = endsAfter(ends, max(l.Epoch, l.queued.Epoch))
+		if len(ends) == 0 || l.queued.NewTables && l.queued.Epoch > l.Epoch {
+			return nil
+		}
+		next := ends[0]
+		if missing = l.uncut(next.Positions); len(missing) > 0 {
+			if most, _ := l.nextSlice(true); !l.cut(l.buffer.Take(most, time.Now(), next.Positions), now) {
+				return missing
+			}
+			continue
+		}
+		if next.NewTables && !l.crew.queue.Drained() { // tables change only while no slice reads them
+			return nil
+		}
+		l.crew.queue.Close(&task{recorded: &next}, next.Ended)
+		l.queued = next
+	}
+	return nil
+}
+
+// uncut returns the positions that no slice has reached yet.
+func (k *keeper) uncut(until sources.Positions) sources.Positions {
+	missing := maps.Clone(until)
+	maps.DeleteFunc(missing, func(fragment string, at int64) bool { return k.Positions[fragment] >= at })
+	for s := range k.crew.slices {
+		for _, p := range s.pieces {
+			if p.To >= missing[p.Fragment] {
+				delete(missing, p.Fragment)
+			}
+		}
+	}
+	return missing
+}
+
+// replayEpoch applies the answered front of the queue to the state.
+func (l *lease) replayEpoch() error {
+	e := &epoch{}
+	defer e.made.Release()
+	last, err := l.gather(e)
+	if err != nil {
+		return err
+	}
+	if err := l.kept.add(l.ctx, e.made.Records); err != nil {
+		return err
+	}
+	if l.count(e); last == nil || !last.Close {
+		return l.failure(last)
+	}
+	recorded := last.Value.recorded
+	if recorded.Ended > l.Ended {
+		if err := l.kept.drop(l.ctx, int64(recorded.Ended)); err != nil {
+			return err
+		}
+		l.Ended = recorded.Ended
+	}
+	if recorded.NewTables { // a later checkpoint had them, such as one of the replaced job
+		l.tables.refresh(l.ctx, l.a)
+	}
+	l.Epoch = recorded.Epoch
+	return nil
+}
+
+// skipGone moves on to positions whose records can't come any more, if the job allows that.
+func (k *keeper) skipGone(missing sources.Positions) error {
+	for name, at := range missing {
+		if !k.skips(name) {
+			return fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) goes on without it", name, k.Positions[name], at)
+		}
+		k.Positions[name] = at
+	}
+	return nil
+}
+
+// skips reports whether a replay may leave out a fragment that is gone, such as a log that was compressed.
+// A job that replaces another always may.
+func (k *keeper) skips(fragment string) bool {
+	rests, known := k.buffer.Fragments()[fragment]
+	return (!known || !rests.IsZero()) && (k.prepares() || k.job.GetSpec().GetFollow().GetOnGap() == pb.Gap_GAP_SKIP)
+}

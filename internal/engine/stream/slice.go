@@ -1,0 +1,137 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// slice is the records that an executor processes together. It never changes once it is cut.
+type slice struct {
+	name   queue.Name
+	pieces []sources.Piece
+	// The rows of windows that start before bound are late. Those before since are left out silently.
+	bound, since clock.Micros
+	snapshots    map[string]*snapshot // of the tables, if the stream has state
+
+	maySkip bool // the job may set bad records aside
+	again   bool // the stream has just failed, so a crash is blamed on a record
+	proven  bool // a record has passed the steps, on any executor
+}
+
+// answer is the output of the stateless steps for one slice.
+type answer struct {
+	made     streaming.Results       // rows or partials; the results, if the stream has no state
+	high     map[string]clock.Micros // the highest time in each fragment
+	bad      []*processor.BadRecord
+	counters map[string]int64 // custom ones
+	passed   bool             // a record has passed the steps
+	took     time.Duration    // in the steps
+
+	records, bytes, late int64
+}
+
+// executor runs the stateless steps.
+type executor interface {
+	// execute returns a slice's answer. It returns errLost if the slice must run elsewhere. Any other error
+	// fails the keeper's lease, and may come with an answer that has the bad records so far. A remote
+	// executor gets up to queue.MaxOpen calls at once. The context ends with the keeper.
+	execute(ctx context.Context, s *slice) (*answer, error)
+}
+
+// errLost means that an executor won't answer a slice, and takes no new ones.
+var errLost = errors.New("the executor is gone")
+
+// stateless holds the steps that run over slices, on one slot.
+type stateless struct {
+	plan    *pb.StreamStep
+	job     *pb.JobContext
+	text    processor.Input // describes the input to the steps, without parts
+	dialect *reader.Dialect
+
+	rows, partial []chain.Link
+	worked        atomic.Bool  // a record has passed the steps
+	broken        atomic.Int64 // how many records have failed
+}
+
+// open makes the steps. After an error, the caller closes them.
+func (st *stateless) open(makeStep func(*pb.Step) (processor.Step, error)) (err error) {
+	st.text = source.NewReader(st.job.GetSpec().GetSource(), st.job.GetPlan(), source.Options{}).Input(nil)
+	if st.dialect, err = format.DialectOf(st.text); err != nil {
+		return err
+	}
+	if st.rows, err = chain.New(st.plan.GetRows(), makeStep); err != nil {
+		return err
+	}
+	st.partial, err = chain.New(st.plan.GetPartial(), makeStep)
+	return err
+}
+
+func (st *stateless) close() error { return errors.Join(chain.Close(st.rows), chain.Close(st.partial)) }
+
+// runSlice runs the steps over a slice. Counts and bad records go into the answer, because only one run
+// of a slice counts. After an error, the answer has no results.
+func (st *stateless) runSlice(ctx context.Context, a *processor.Attempt, s *slice) (*answer, error) {
+	e, began := st.newExecution(ctx, a, s), time.Now()
+	err := chain.Caught(e.consume)
+	if err != nil {
+		e.made.Release()
+	}
+	e.took = time.Since(began)
+	return e.answer, err
+}
+
+// execution is one run of the steps over a slice, or over a part of it.
+type execution struct {
+	*stateless
+	*slice
+	*answer
+	ctx context.Context
+	a   *processor.Attempt // reports to the answer
+}
+
+func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *slice) *execution {
+	e := &execution{stateless: st, slice: s, answer: &answer{high: map[string]clock.Micros{}, counters: map[string]int64{}}, ctx: ctx, a: new(*a)}
+	var lock sync.Mutex // the steps of a chain run concurrently
+	e.a.MaySkip = s.maySkip
+	e.a.Read = func(records, bytes int64) {
+		lock.Lock()
+		defer lock.Unlock()
+		e.records, e.bytes = e.records+records, e.bytes+bytes
+	}
+	e.a.Count = func(name string, delta int64) {
+		lock.Lock()
+		defer lock.Unlock()
+		e.counters[name] += delta
+	}
+	e.a.Skip = func(bad *processor.BadRecord) error {
+		lock.Lock()
+		defer lock.Unlock()
+		e.bad = append(e.bad, bad)
+		return nil
+	}
+	return e
+}
+
+// hopeless reports whether the search for bad records is of no use: the steps fail for every record,
+// or this slice alone has more bad records than the job allows.
+func (e *execution) hopeless() bool {
+	if most, err := strconv.Atoi(e.job.GetSpec().GetLimits().GetMaxBad()); err == nil && len(e.bad) > most {
+		return true
+	}
+	return !e.proven && !e.worked.Load() && e.broken.Load() >= allAlike
+}

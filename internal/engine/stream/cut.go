@@ -20,7 +20,7 @@ func spreads(plan *pb.StreamStep) bool {
 // nextSlice returns how many bytes the next slice may have, and how long a record waits for it to fill.
 func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
 	if spreads(k.plan) {
-		return k.slices.Size(behind), k.slices.Interval()
+		return k.slices.Size(behind), min(k.pace.Interval(), k.slices.LongestWait())
 	}
 	return k.pace.Most(), k.pace.Interval()
 }
@@ -77,6 +77,7 @@ func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 // learn notes how long the steps took for a slice.
 func (k *keeper) learn(bytes int64, took time.Duration) {
 	k.slices.Learn(bytes, took)
+	k.scaler.answered(bytes, took)
 	k.usual.learn(bytes, took)
 }
 

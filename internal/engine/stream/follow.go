@@ -22,18 +22,12 @@ func (l *lease) follow() (ended bool, err error) {
 		if err := l.advance(); err != nil {
 			return false, err
 		}
-		size, since, ended, failure := l.buffer.Waiting()
+		size, _, ended, failure := l.buffer.Waiting()
 		if err := l.reportLost(); err != nil {
 			return false, err
 		}
 		now, empty := time.Now(), l.crew.queue.Len() == 0
-		if now.Sub(l.statusAt) >= statusEvery {
-			since = l.oldest(since)
-			l.measure(now)
-			l.statusAt = now
-			l.a.Status(l.status(size, since, now))
-			l.report(since, now)
-		}
+		l.observe(now)
 		switch {
 		case empty && l.halted():
 			return true, nil
@@ -243,6 +237,7 @@ func (l *lease) nextEpoch() error {
 
 // conclude commits an epoch's results, and measures it.
 func (l *lease) conclude(e *epoch) error {
+	defer l.scaler.applied(l.applied, time.Now())
 	if err := l.commit(); err != nil || e.cut.IsZero() {
 		return err
 	}

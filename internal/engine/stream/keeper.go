@@ -28,6 +28,7 @@ type keeper struct {
 	crew   *crew
 	own    *ownExecutor
 	slices pace.Slices
+	scaler scaler
 	usual  usualSlice
 
 	buffer *sources.Buffer

@@ -28,6 +28,7 @@ func (l *lease) catchUp() error {
 		}
 		l.crew.collect()
 		now := time.Now()
+		l.observe(now)
 		if l.crew.queue.Ready() > 0 {
 			if err := l.replayEpoch(); err != nil {
 				return err

@@ -19,9 +19,22 @@ const rateWindow = 5 * time.Second
 // ceilings are the latency targets whose cost the status shows, beside the job's own.
 var ceilings = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
 
+// observe updates the slots wanted, and reports the stream's state if they have changed or a report is due.
+func (l *lease) observe(now time.Time) {
+	waiting, since, _, _ := l.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
+	since = l.oldest(since)
+	if changed := l.rescale(l.behind(waiting, since, now), now); !changed && now.Sub(l.statusAt) < statusEvery {
+		return
+	}
+	l.measure(now)
+	l.statusAt = now
+	l.a.Status(l.status(waiting, since, now))
+	l.report(since, now)
+}
+
 // measure updates the rate of records per second.
 func (k *keeper) measure(now time.Time) {
-	took := now.Sub(k.statusAt).Seconds()
+	took := max(now.Sub(k.statusAt), time.Millisecond).Seconds()
 	came := float64(k.came) / took
 	if k.rate == 0 {
 		k.rate = came
@@ -33,6 +46,10 @@ func (k *keeper) measure(now time.Time) {
 // status describes the latency, its cost, the backlog, and the fragment that holds windows open.
 func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 	switch {
+	case k.ahead != nil:
+		return "it reads records again, to rebuild its groups"
+	case k.age == 0 && k.crew.queue.Len() > 0:
+		return "the first records are in the steps"
 	case k.age == 0 && k.Epoch == 0:
 		return "no record has come yet"
 	case k.age == 0:
@@ -40,22 +57,14 @@ func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 	}
 	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", k.rate, k.age.Round(time.Millisecond))}
 	if behind := now.Sub(since) - k.delay; waiting > 0 && behind > 2*time.Second {
-		parts = append(parts, fmt.Sprintf("%.0f MB wait, %s behind", float64(waiting)/1e6, behind.Round(time.Second)))
+		_, backlog := k.buffer.Flow()
+		parts = append(parts, fmt.Sprintf("%.1f MB wait, %s behind", float64(backlog)/1e6, behind.Round(time.Second)))
 	}
-	var prices []string
-	for i, ceiling := range append([]time.Duration{k.pace.Ceiling}, ceilings...) {
-		cores, held := k.pace.Cost(ceiling, k.rate)
-		switch {
-		case i > 0 && ceiling == k.pace.Ceiling:
-		case !held:
-			prices = append(prices, fmt.Sprintf("%s can't be kept here", ceiling))
-		case i == 0:
-			prices = append(prices, fmt.Sprintf("%s takes %.2f cores", ceiling, cores))
-		default:
-			prices = append(prices, fmt.Sprintf("%s %.2f", ceiling, cores))
-		}
+	if k.scaler.Futile() {
+		parts = append(parts, "more slots gained nothing")
+	} else if !spreads(k.plan) {
+		parts = append(parts, k.prices())
 	}
-	parts = append(parts, strings.Join(prices, ", "))
 	if k.plan.GetWindow() == nil || k.kept.rows == 0 {
 		return strings.Join(parts, "; ")
 	}
@@ -69,4 +78,22 @@ func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", k.buffer.Name(fragment), at))
 	}
 	return strings.Join(parts, "; ")
+}
+
+// prices lists the cores that some latency targets take, for a stream on one slot.
+func (k *keeper) prices() string {
+	var prices []string
+	for i, ceiling := range append([]time.Duration{k.pace.Ceiling}, ceilings...) {
+		cores, held := k.pace.Cost(ceiling, k.rate)
+		switch {
+		case i > 0 && ceiling == k.pace.Ceiling:
+		case !held:
+			prices = append(prices, fmt.Sprintf("%s can't be kept here", ceiling))
+		case i == 0:
+			prices = append(prices, fmt.Sprintf("%s takes %.2f cores", ceiling, cores))
+		default:
+			prices = append(prices, fmt.Sprintf("%s %.2f", ceiling, cores))
+		}
+	}
+	return strings.Join(prices, ", ")
 }

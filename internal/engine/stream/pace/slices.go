@@ -100,7 +100,5 @@ func (s *Slices) Cost(behind bool) float64 {
 	return s.perByte + s.fixed/max(float64(s.Size(behind)), s.smallest)
 }
 
-// Interval returns how long a record waits for its slice to fill. Waiting saves only fixed costs.
-func (s *Slices) Interval() time.Duration {
-	return time.Duration(min(s.fixed/cheap, sliceShare*s.Target.Seconds()) * float64(time.Second))
-}
+// LongestWait limits how long a record waits for its slice to fill.
+func (s *Slices) LongestWait() time.Duration { return time.Duration(sliceShare * float64(s.Target)) }

@@ -23,6 +23,8 @@ const (
 	// firstPause is the time without growth after slots have gained nothing. It doubles up to longestPause.
 	firstPause   = 30 * time.Second
 	longestPause = 4 * time.Minute
+	// churn is the share of the slots that may come or go within one measurement.
+	churn = 0.1
 	// saturated is the share of the time from which the executors count as always busy.
 	saturated = 0.75
 )
@@ -47,7 +49,8 @@ type Work struct {
 	Steps, Keeper, Sink time.Duration
 }
 
-func (w *Work) add(more Work) {
+// Add adds more work.
+func (w *Work) Add(more Work) {
 	w.Elapsed, w.Slices, w.Bytes = w.Elapsed+more.Elapsed, w.Slices+more.Slices, w.Bytes+more.Bytes
 	w.Steps, w.Keeper, w.Sink = w.Steps+more.Steps, w.Keeper+more.Keeper, w.Sink+more.Sink
 }
@@ -75,7 +78,7 @@ type Slots struct {
 	limit  Limit
 	rate   float64 // arriving bytes a second
 
-	slots    int  // of the last sample
+	slots    int  // when the measurement began
 	measured Work // with these slots
 	trial    *trial
 
@@ -107,7 +110,7 @@ func (c *Slots) Learn(s Sample) {
 	elapsed := s.Elapsed.Seconds()
 	c.rate += (1 - math.Exp(-elapsed/arrivalWindow.Seconds())) * (float64(s.Arrived)/elapsed - c.rate)
 	c.paused = max(c.paused-s.Elapsed, 0)
-	if c.measured.add(s.Work); s.Slots != c.slots {
+	if c.measured.Add(s.Work); math.Abs(float64(s.Slots-c.slots)) > churn*float64(c.slots) {
 		c.slots, c.measured = s.Slots, Work{}
 	}
 	if !s.Behind {
@@ -122,7 +125,7 @@ func (c *Slots) Learn(s Sample) {
 	}
 	c.shrink(needed, s)
 	if c.wellMeasured() {
-		c.measured = Work{}
+		c.slots, c.measured = s.Slots, Work{}
 	}
 }
 

@@ -1,0 +1,85 @@
+package stream
+
+import (
+	"cmp"
+	"math"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream/pace"
+)
+
+// sampleEvery is how often a keeper reconsiders its slots.
+const sampleEvery = 100 * time.Millisecond
+
+// scaler gathers the measurements from which package pace chooses the slots.
+type scaler struct {
+	pace.Slots
+	work    pace.Work // since the last sample
+	sampled time.Time
+	arrived int64 // bytes, up to the last sample
+}
+
+// slots returns how many slots run the steps, and how many slices the keeper's slot runs at once.
+func (k *keeper) slots() (slots, own int) {
+	for _, x := range k.crew.executors {
+		if x == k.own {
+			own++
+		}
+	}
+	return 1 + len(k.crew.executors) - own, max(own, 1)
+}
+
+// behind reports whether results are overdue because records queue up. Their age alone doesn't tell: they may
+// be old when they arrive.
+func (k *keeper) behind(waiting int64, oldest, now time.Time) bool {
+	if waiting == 0 || now.Sub(oldest)-k.delay <= k.pace.Ceiling {
+		return false
+	}
+	full, _ := k.nextSlice(false)
+	return waiting > full || !k.crew.queue.Room(now)
+}
+
+// rescale takes a sample if one is due, and reports whether the slots wanted have changed.
+func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
+	c := &k.scaler
+	if c.work.Elapsed = now.Sub(cmp.Or(c.sampled, k.began)); c.work.Elapsed < sampleEvery {
+		return false
+	}
+	slots, own := k.slots()
+	if c.Most = 1; spreads(k.plan) && own == 1 {
+		c.Most = cmp.Or(int(k.job.GetSpec().GetLimits().GetConcurrency()), math.MaxInt32)
+	}
+	c.work.Steps /= time.Duration(own)
+	if !spreads(k.plan) && !k.plan.GetWholeFiles() { // plain SQL is the keeper's work
+		c.work.Keeper, c.work.Steps = c.work.Keeper+c.work.Steps, 0
+	}
+	arrived, backlog := k.buffer.Flow()
+	before := c.Wanted()
+	c.Learn(pace.Sample{Work: c.work, Slots: slots, Arrived: arrived - c.arrived, Backlog: backlog, Behind: behind, Cost: k.slices.Cost(behind)})
+	c.work, c.sampled, c.arrived = pace.Work{}, now, arrived
+	return c.Wanted() != before
+}
+
+// answered counts the steps' work on a slice.
+func (c *scaler) answered(bytes int64, took time.Duration) {
+	c.work.Add(pace.Work{Slices: 1, Bytes: bytes, Steps: took})
+}
+
+// applied counts the time of an epoch, whose commit has just ended.
+func (c *scaler) applied(began, commitBegan time.Time) {
+	c.work.Add(pace.Work{Keeper: commitBegan.Sub(began), Sink: time.Since(commitBegan)})
+}
+
+// limit returns the part that limits the stream's speed.
+func (k *keeper) limit() pb.StreamLimit {
+	switch k.scaler.Limit() {
+	case pace.Source:
+		return pb.StreamLimit_STREAM_LIMIT_SOURCE
+	case pace.Sink:
+		return pb.StreamLimit_STREAM_LIMIT_SINK
+	case pace.Keeper:
+		return pb.StreamLimit_STREAM_LIMIT_KEEPER
+	}
+	return pb.StreamLimit_STREAM_LIMIT_STEPS
+}

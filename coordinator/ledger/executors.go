@@ -102,7 +102,7 @@ func (l *Ledger) executorReported(x *lease, o *pb.Outcome) {
 		how = returned
 	case plan.OfWorker(o.Class):
 		l.totals.Failed[o.Class]++
-		pause = exclusion{class: o.Class, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(x.worker)}
+		pause = exclusion{class: plan.ClassUnable, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(x.worker)}
 	default:
 		l.totals.Failed[o.Class]++
 		pause.until = l.now.Add(l.cfg.Fleet.Lease)

@@ -117,14 +117,13 @@ func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 	if x := k.excluded.find(w, l.now); x != nil {
 		return why.Reason{Kind: failures[x.class].reason, Name: x.reason}
 	}
-	if x := t.excluded.find(w, l.now); x != nil && (!t.searches() || failures[x.class].excludes != fromBatch) {
+	if x := t.excluded.find(w, l.now); x != nil && t.kind == plan.KindExecute {
+		return why.Reason{Kind: failures[x.class].reason, Name: x.reason}
+	} else if x != nil && (t.kind < plan.KindHalve || failures[x.class].excludes != fromBatch) {
 		return why.Reason{Kind: failures[x.class].reason}
 	}
 	return why.Reason{}
 }
-
-// searches reports whether the task searches for a bad record, or sets one aside.
-func (t *task) searches() bool { return t.kind == plan.KindHalve || t.kind == plan.KindSetAside }
 
 // exclusion bars a worker from a batch or a stage.
 type exclusion struct {

@@ -11,12 +11,11 @@ import (
 )
 
 // timeout is the time limit of an attempt at a batch; 0 for none. Streams, which wait for their
-// input, and commits have no limit from the operator. A running stream limits each call itself.
+// input, and commits have no limit from the operator.
 func (l *Ledger) timeout(t *task) time.Duration {
 	s := t.work.job.Settings
 	limit := s.Limits.GetBatchTimeout().AsDuration()
-	streams := t.kind == plan.KindExecute || s.Stream && t.work.isSerial()
-	if t.work.calls().GetTimed() || streams { // the limit is for each call
+	if t.work.calls().GetTimed() || s.Stream { // the limit is for each call
 		limit = 0
 	}
 	if s.Stream || t.work.isSerial() || t.work.commits() {

@@ -36,6 +36,9 @@ func (a *attempt) records(w *world) (from, to int) {
 
 // duration draws how long an attempt takes.
 func (k *worker) duration(a *attempt) time.Duration {
+	if a.Kind == plan.KindExecute {
+		return k.w.between(0, 8*time.Second)
+	}
 	n := 1
 	if a.Kind == plan.KindProcess && scans(a.plan, a.Range.Stage) {
 		from, to := a.records(k.w)
@@ -79,6 +82,8 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 		return failure(plan.ClassUnable, "there is no "+d.needs)
 	}
 	switch {
+	case a.Kind == plan.KindExecute:
+		return k.execute()
 	case a.Kind >= plan.KindHalve && k.w.fails(0.03):
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassUnavailable}), "by chance")
 	case a.Kind == plan.KindHalve:

@@ -181,6 +181,9 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	}
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
+	if g.Lease.Kind == plan.KindExecute {
+		b.checkExecutor(l, &v)
+	}
 	inputs := len(g.Lease.Inputs)
 	for _, t := range g.Lease.Tables {
 		inputs += len(t.Outputs)
@@ -203,7 +206,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.fail("%v is to be set aside, but its job allows no bad records", r)
 	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs:
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
-	case g.Lease.Kind == plan.KindMerge || l.coordinator != b.w.leader():
+	case g.Lease.Kind == plan.KindMerge || g.Lease.Kind == plan.KindExecute || l.coordinator != b.w.leader():
 	case j.Basis > b.durable.Facts: // the job's restart is not in the log yet
 	case b.durable.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
 		b.fail("%v is leased again after it is done", r)
@@ -227,7 +230,7 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 	}
 	for _, a := range r.Acks {
 		o := b.reports[a.Fence]
-		hasResults := o != nil && (o.Stop == nil || o.Stop.At > o.Range.From)
+		hasResults := o != nil && o.Kind != plan.KindExecute && (o.Stop == nil || o.Stop.At > o.Range.From)
 		if hasResults && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.durable.Job(plan.JobID(o.Range.Job)).Basis {
 			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
@@ -239,6 +242,10 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 // log. In a steady world, it checks that only merges and preempted batches run twice, however often
 // the leader changes.
 func (b *checker) checkStart(k *worker, a *attempt) {
+	if a.Kind == plan.KindExecute { // it is no attempt at a batch, so its failure excuses nothing
+		a.run = &run{}
+		return
+	}
 	n, job := a.Range.Stage, a.Range.Job
 	logged := b.durable.Job(job)
 	before := logged != nil && a.Fence.Basis < logged.Basis // the job was reopened

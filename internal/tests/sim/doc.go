@@ -20,6 +20,8 @@
 //   - a job keeps its stored spec and its file list while it is live or can be retried;
 //   - replicas and snapshots equal the log's state, byte for byte;
 //   - no worker idles while it could run waiting work, and every wait has a reason;
+//   - a stream's real queue and clock write each record once and in order, and close only whole windows;
+//   - a stream keeps its slot, and gets no more executors than it wants;
 //   - pauses, delays, limits, cordons, drains and labels are respected.
 //
 // Faults stop after a while. Then every job must end, every result must be read, and every worker

@@ -47,7 +47,8 @@ type jobDef struct {
 	submitAt  moment
 	cancelAt  moment // 0 for never, as for pauseAt
 	pauseAt   moment
-	ends      int           // the record with which a serial stage ends; 0 for the last one
+	ends      int // the record with which a serial stage ends; 0 for the last one
+	sink      streamSink
 	slotTime  time.Duration // of all attempts
 }
 
@@ -164,6 +165,9 @@ func (d *jobDef) addMisfit() {
 func (w *world) makeSerial(d *jobDef) {
 	d.records, d.flaws, d.bad, d.memory, d.hidden, d.settings.Limits.BatchTimeout = w.pick(1, 30), nil, 0, 0, 0, nil
 	d.ends = w.maybeNumber(0.5, 1, d.records)
+	if w.chance(0.7) { // long enough to get executors
+		d.perRecord = w.between(100*time.Millisecond, time.Second)
+	}
 	d.plan = &pb.Plan{
 		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
 		Stages: []*pb.StagePlan{{

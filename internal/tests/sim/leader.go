@@ -54,6 +54,7 @@ func (c *coordinator) lead(term plan.Term) {
 // Decide steps the ledger for the dispatcher, and checks the decision.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.w.trace("%s < %s", l.name, printable{e})
+	keepers := l.keepers()
 	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
 	for _, f := range d.Facts {
 		l.w.trace("%s   fact %s", l.name, printable{f})
@@ -62,6 +63,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.handover.note(e)
 	l.hosts.note(e)
 	l.w.checker.checkDecision(l, &d)
+	l.w.checker.checkStreamLeases(l, keepers, e)
 	for _, o := range d.Orders {
 		switch o := o.(type) {
 		case ledger.Grant:

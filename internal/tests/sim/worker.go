@@ -49,6 +49,7 @@ type attempt struct {
 	revoked bool     // it is about to be killed
 	stop    *pb.Stop // set if its calls end early
 	run     *run
+	keeper  *keeper // set in a batch of a serial stage
 	began   moment
 	lasts   time.Duration // how long it reads
 	reads   int64         // the bytes that it reads in that time
@@ -169,7 +170,7 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence}
 	for _, a := range k.attempts {
 		if e.Progress {
-			b.Progress = append(b.Progress, &pb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now)})
+			b.Progress = append(b.Progress, &pb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now), Stream: a.keeper.status()})
 		}
 	}
 	l := k.link
@@ -224,6 +225,9 @@ func (k *worker) launch(a *attempt) {
 	k.w.checker.checkStart(k, a)
 	a.began = k.w.now
 	k.askPermits(a)
+	if a.Kind == plan.KindProcess && a.plan.Stages[0].Cut.GetSerial() {
+		k.keep(a)
+	}
 	k.later(lasts, func() {
 		switch {
 		case a.killed:

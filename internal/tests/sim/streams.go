@@ -1,0 +1,224 @@
+package sim
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// While the leases of a serial job run, a keeper passes records through the real queue and clock. Its
+// executors are those that the real ledger leases. Answers get lost, come twice, come late, and reach a
+// later keeper. The keeper has no state, so it continues from the sink's mark without a replay.
+
+const (
+	// keeperTick is the time between a keeper's looks at its source.
+	keeperTick = 100 * time.Millisecond
+	// sliceTime is the expected time of a slice. A keeper gives up on an executor after answerWithin.
+	sliceTime, answerWithin = 100 * time.Millisecond, 2 * time.Second
+)
+
+// partitions are the names of a stream's partitions.
+var partitions = [...]string{"a", "b"}
+
+// recordTime is when a record reaches its partition, and also its event time. So no record is late. Each
+// partition pauses after five records, long enough to be idle.
+func recordTime(partition, record int) moment {
+	return moment(record)*150*time.Millisecond + moment(record/5*(2+partition))*time.Second
+}
+
+// wall converts a moment for the queue and the clock.
+func wall(m moment) time.Time { return time.Unix(0, int64(m)) }
+
+// slice is consecutive records of one partition.
+type slice struct{ partition, from, to int }
+
+// answer is the result of one run of a slice. Each run gives other values, which its address stands for.
+type answer struct {
+	slice
+	name queue.Name
+	late bool // it has dropped a record
+}
+
+// pending is a slice in a queue.
+type pending struct {
+	slice
+	answer *answer
+}
+
+// keeper is a stream's keeper in one process of a worker.
+type keeper struct {
+	worker *worker
+	life   int // of the worker's process
+	sink   *streamSink
+	lease  *attempt // the latest one
+	queue  *queue.Queue[pending]
+	clock  *clock.Clock
+	cut    [len(partitions)]int
+	wants  uint32
+	crew   []executor // without its own slot
+
+	heard       moment // when the source last answered
+	silentUntil moment
+}
+
+// executor is a connected executor lease.
+type executor struct {
+	id     queue.ExecutorID
+	worker *worker
+	lease  *attempt
+}
+
+// keep runs a keeper for a lease of a serial stage. The worker's keeper continues if it had the previous
+// lease. Otherwise a new one fences the others.
+func (k *worker) keep(a *attempt) {
+	sink := &a.def.sink
+	p := sink.keeper
+	continues := p != nil && p.worker == k && p.lease.Range.To == a.Range.From
+	if !continues || p.lease.run.class != plan.ClassDone || p.life != k.life {
+		p = &keeper{worker: k, life: k.life, sink: sink, queue: queue.New[pending](fmt.Sprint(a.Fence)), clock: clock.New(time.Millisecond, time.Second), cut: sink.next}
+		p.queue.Speculate = a.def.settings.GetSpeculate()
+		p.queue.Join(true)
+		sink.begin(p)
+	}
+	p.lease, a.keeper = a, p
+	p.tick(a)
+}
+
+// status returns a keeper's report. The keeper may be nil.
+func (p *keeper) status() *pb.StreamStatus {
+	if p == nil {
+		return nil
+	}
+	return &pb.StreamStatus{WantedSlots: p.wants}
+}
+
+// tick does the keeper's work until its lease ends, or the sink fences it.
+func (p *keeper) tick(a *attempt) {
+	k, w := p.worker, p.worker.w
+	if p.sink.keeper != p || !slices.Contains(k.attempts, a) {
+		return
+	}
+	if p.wants == 0 || w.chance(0.03) {
+		p.wants = uint32(w.pick(1, 6))
+		k.later(0, func() { k.step(session.Progressed{}) })
+	}
+	p.connect()
+	p.apply()
+	p.read()
+	k.later(keeperTick, func() { p.tick(a) })
+}
+
+// connect joins the job's running executors, and lets the ended ones leave.
+func (p *keeper) connect() {
+	for _, x := range p.crew {
+		if !slices.Contains(x.worker.attempts, x.lease) {
+			p.queue.Leave(x.id)
+		}
+	}
+	for _, k := range p.worker.w.workers {
+		for _, a := range k.attempts {
+			ours := a.Kind == plan.KindExecute && a.def == p.lease.def
+			if ours && !slices.ContainsFunc(p.crew, func(x executor) bool { return x.lease == a }) {
+				p.crew = append(p.crew, executor{p.queue.Join(false), k, a})
+			}
+		}
+	}
+}
+
+// apply commits the answered front of the queue.
+func (p *keeper) apply() {
+	b := p.worker.w.checker
+	for e := p.queue.Pop(); e != nil; e = p.queue.Pop() {
+		if e.Close {
+			b.checkClose(p.sink, e.Bound)
+			continue
+		}
+		s := e.Value.slice
+		b.checkCommit(p.sink, e.Name, e.Value.answer)
+		p.clock.See(partitions[s.partition], clock.At(wall(recordTime(s.partition, s.to-1))))
+	}
+}
+
+// read asks the source, which is sometimes silent. Then it cuts slices, and closes windows.
+func (p *keeper) read() {
+	w := p.worker.w
+	if w.chance(0.02) {
+		p.silentUntil = w.now + w.between(0, 4*time.Second)
+	}
+	if w.now >= p.silentUntil {
+		p.heard = w.now
+	}
+	quiet := map[string]time.Time{}
+	for i, name := range partitions {
+		waits := func() bool { return recordTime(i, p.cut[i]) <= p.heard }
+		for p.assign(); waits() && p.queue.Room(wall(w.now)); p.assign() {
+			from := p.cut[i]
+			for most := from + w.pick(1, 6); waits() && p.cut[i] < most; {
+				p.cut[i]++
+			}
+			p.queue.Cut(pending{slice: slice{i, from, p.cut[i]}}, 1, sliceTime)
+		}
+		if quiet[name] = (time.Time{}); !waits() {
+			quiet[name] = wall(recordTime(i, p.cut[i]-1))
+		}
+	}
+	p.clock.Update(quiet, wall(p.heard))
+	if mark, _ := p.clock.Watermark(); mark > p.queue.Bound() {
+		p.queue.Close(pending{}, mark)
+	}
+}
+
+// assign sends the waiting slices to executors.
+func (p *keeper) assign() {
+	w := p.worker.w
+	for _, order := range p.queue.Assign(wall(w.now)) {
+		e, s := order.Slice, order.Slice.Value.slice
+		got := &answer{slice: s, name: e.Name, late: clock.At(wall(recordTime(s.partition, s.from))) < e.Bound}
+		w.checker.checkSliceRun(p, e.Name)
+		if i := slices.IndexFunc(p.crew, func(x executor) bool { return x.id == order.To }); i >= 0 {
+			p.send(p.crew[i], got)
+		} else {
+			p.worker.later(w.between(0, 2*sliceTime), func() { p.receive(order.To, got) })
+		}
+	}
+}
+
+// send runs a slice on an executor lease. The answer goes to the job's keeper at that time.
+func (p *keeper) send(x executor, got *answer) {
+	w := p.worker.w
+	w.note("remote slice")
+	for range one(w, []int{0, 1, 1, 1, 1, 1, 1, 2}) {
+		x.worker.later(w.between(0, one(w, []moment{sliceTime, 3 * sliceTime, 2 * answerWithin})), func() {
+			to := p.sink.keeper
+			w.after(0, func() { to.worker.run(to.life, func() { to.receive(x.id, new(*got)) }) })
+		})
+	}
+	p.worker.later(answerWithin, func() {
+		delete(p.sink.running, got.name)
+		p.queue.Return(x.id, got.name)
+	})
+}
+
+// receive passes an answer to the queue.
+func (p *keeper) receive(from queue.ExecutorID, got *answer) {
+	if p.sink.first[got.name] == nil {
+		p.sink.first[got.name] = got
+	}
+	if e := p.queue.Answer(from, got.name, 1); e != nil {
+		e.Value.answer = got
+	}
+}
+
+// execute returns the outcome of an executor lease.
+func (k *worker) execute() *pb.Outcome {
+	if k.broken || k.w.chance(0.1) {
+		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassFatal, plan.ClassUnable, plan.ClassKilledMemory}), "the executor broke")
+	}
+	return &pb.Outcome{Class: plan.ClassDone}
+}

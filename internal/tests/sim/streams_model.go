@@ -1,0 +1,126 @@
+package sim
+
+import (
+	"math"
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
+)
+
+// This file checks a stream's results, and the leases of its keeper and its executors.
+
+// streamSink is a stream's sink, with what the checker knows about the current keeper's slices.
+type streamSink struct {
+	keeper  *keeper              // the last one to begin
+	next    [len(partitions)]int // the mark: the first record that is not written
+	first   map[queue.Name]*answer
+	running map[queue.Name]bool // it was assigned, and its executor is not lost
+}
+
+// begin fences the earlier keepers.
+func (s *streamSink) begin(p *keeper) {
+	s.keeper, s.first, s.running = p, map[queue.Name]*answer{}, map[queue.Name]bool{}
+}
+
+// checkSliceRun checks that a slice runs again only when its executor is lost, or its job speculates.
+func (b *checker) checkSliceRun(p *keeper, name queue.Name) {
+	if p.sink.running[name] && !p.lease.def.settings.GetSpeculate() {
+		b.fail("slice %v runs twice without its job's consent", name)
+	}
+	p.sink.running[name] = true
+}
+
+// checkCommit checks that each record is written once and in order, from its slice's first answer.
+func (b *checker) checkCommit(s *streamSink, name queue.Name, got *answer) {
+	b.w.note("slice")
+	switch {
+	case got != s.first[name]:
+		b.fail("slice %v is written from an answer to %v that is not its first", name, got.name)
+	case got.from != s.next[got.partition]:
+		b.fail("%+v is written, want record %d next", got.slice, s.next[got.partition])
+	case got.late:
+		b.fail("a punctual record of %+v is dropped as late", got.slice)
+	}
+	s.next[got.partition] = got.to
+}
+
+// checkClose checks that closed windows have all their records.
+func (b *checker) checkClose(s *streamSink, bound clock.Micros) {
+	for i, record := range s.next {
+		if clock.At(wall(recordTime(i, record))) < bound {
+			b.fail("the windows before %d close without record %d of partition %d", bound, record, i)
+		}
+	}
+}
+
+// leasesOf returns a job's leases of one kind.
+func (l *leader) leasesOf(id plan.JobID, kind plan.Kind) []why.Lease {
+	return slices.DeleteFunc(l.ledger.Leases(id, math.MaxInt, 0), func(x why.Lease) bool { return x.Kind != kind })
+}
+
+// keepers returns the leases of all keepers.
+func (l *leader) keepers() (list []why.Lease) {
+	for _, j := range l.ledger.State().Jobs {
+		if j.Plan != nil && j.Plan.Stages[0].Cut.GetSerial() {
+			list = append(list, l.leasesOf(j.ID, plan.KindProcess)...)
+		}
+	}
+	return list
+}
+
+// checkExecutor checks that an executor is granted only beside a keeper that wants it.
+func (b *checker) checkExecutor(l *leader, v *why.Job) {
+	if len(l.leasesOf(v.ID, plan.KindProcess)) == 0 {
+		b.fail("job %d gets an executor without a keeper", v.ID)
+	}
+	if has, wants := 1+len(l.leasesOf(v.ID, plan.KindExecute)), int(v.Stats.Stream.GetWantedSlots()); has > wants {
+		b.fail("job %d gets %d slots, but wants %d", v.ID, has, wants)
+	}
+}
+
+// checkStreamLeases checks that no lease outlasts its job, and that the earlier keepers that have reached
+// a checkpoint in this step go on at their workers.
+func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Event) {
+	if len(earlier) == 0 {
+		return
+	}
+	held := 0
+	for _, k := range l.ledger.Workers(0) {
+		held += k.Leases
+	}
+	if live := l.ledger.Figures(0).Leased; held != live {
+		b.fail("the workers have %d leases, but the live jobs have %d", held, live)
+	}
+	reported, _ := e.(ledger.OutcomesReported)
+	for _, x := range earlier {
+		j := l.ledger.State().Job(x.Range.Job)
+		ended := len(reported.Outcomes) == 1 && plan.FenceOf(reported.Outcomes[0].Fence) == x.Fence
+		if !ended || !b.mustKeepSlot(l, j, x) {
+			continue
+		}
+		b.w.note("kept slot")
+		if next := l.leasesOf(j.ID, plan.KindProcess); len(next) == 0 || next[0].Worker != x.Worker {
+			b.fail("job %d loses its slot on %s at a checkpoint", j.ID, x.Worker)
+		}
+	}
+}
+
+// mustKeepSlot reports whether a keeper's lease has succeeded, and nothing excuses the loss of its slot.
+func (b *checker) mustKeepSlot(l *leader, j *state.Job, x why.Lease) bool {
+	if j == nil || j.Phase.Over() || j.Paused {
+		return false
+	}
+	k, _ := l.ledger.Worker(x.Worker, 0)
+	available := k.Ready() && k.Credit > 0 && k.Until == 0
+	goesFirst := func(other *state.Job) bool {
+		s := other.Settings
+		return s.Priority > j.Settings.Priority || s.User != j.Settings.User || plan.JobID(s.Replaces) == j.ID
+	}
+	contested := b.w.params.ledger.Quotas != nil || slices.ContainsFunc(l.ledger.State().Jobs, goesFirst)
+	return j.Stages[1].Front == x.Range.To && available && !contested
+}

@@ -43,6 +43,9 @@ type Agent struct {
 	workers sync.WaitGroup // the goroutines that close waits for
 	fault   error          // why the worker gave up; nil after a drain
 
+	draining     context.Context // ends when a drain begins
+	noteDraining context.CancelFunc
+
 	temp    *temp.Folder
 	access  *access // nil if the configuration has the store
 	store   store.Store
@@ -102,6 +105,7 @@ func New(config Config) (*Agent, error) {
 		running: map[session.Fence]*running{}, slots: make(chan *running, config.Slots),
 		totals: newTotals(),
 	}
+	a.draining, a.noteDraining = context.WithCancel(context.Background())
 	if a.store == nil {
 		a.access = newAccess(folder.Path())
 		a.store = a.access
@@ -179,6 +183,9 @@ func (a *Agent) step(e session.Event) {
 	now := session.Time(time.Since(a.started))
 	for _, effect := range a.machine.Step(now, rand.Uint64(), e) {
 		a.do(effect)
+	}
+	if a.machine.Draining() {
+		a.noteDraining()
 	}
 }
 

@@ -253,6 +253,8 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 		if err = r.process(ctx, lease, job, files, live, outcome); err == nil && outcome.GetPlan() != nil {
 			err = finishPlan(outcome.GetPlan())
 		}
+	case pb.LeaseKind_LEASE_KIND_EXECUTE:
+		err = r.execute(ctx, lease, job, files, live)
 	case pb.LeaseKind_LEASE_KIND_HALVE:
 		err = r.halve(ctx, lease, job, files, outcome)
 	case pb.LeaseKind_LEASE_KIND_SET_ASIDE:

@@ -92,6 +92,9 @@ func (m *Machine) Session() Number { return m.link.number }
 // Attached reports whether a coordinator has answered the latest attach.
 func (m *Machine) Attached() bool { return m.link.phase == attached }
 
+// Draining reports whether the worker is about to leave.
+func (m *Machine) Draining() bool { return m.drain.on }
+
 // Running is how many leases run.
 func (m *Machine) Running() int { return m.leases.running }
 

@@ -42,6 +42,10 @@ type CallRules struct {
 	For time.Duration
 	// Futile counts the stage's records in a row whose calls all failed in an instant. It may be nil.
 	Futile *atomic.Int64
+	// Endless means that the batch is a slice of a stream.
+	Endless bool
+	// BeforeSkip is called before a failed record is skipped. Its error ends the batch instead. It may be nil.
+	BeforeSkip func(Mark, *Failure) error
 }
 
 // callNotes is the part of Calls that all steps of a batch share.
@@ -225,6 +229,11 @@ func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 	case c.stop(at, failure): // the coordinator sets the record aside, so that it can be retried alone
 		return ErrStopped
 	case a.MaySkip:
+		if c.rules.BeforeSkip != nil {
+			if err := c.rules.BeforeSkip(at, failure); err != nil {
+				return err
+			}
+		}
 		return a.Skip(bad)
 	}
 	failure.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL // a retry of the batch would repeat the good calls

@@ -251,6 +251,10 @@ type Attempt struct {
 	Delivered func(*pb.Counters)
 	// Last reports that the input of a serial stage has ended, so no batch follows.
 	Last func()
+	// Executes means that the lease runs slices for a stream's keeper.
+	Executes bool
+	// StartOnly tells a Python function or a warm program to start its process, and to make no call.
+	StartOnly bool
 	// Reads are the outputs of earlier stages, in the order of StagePlan.reads.
 	Reads []Read
 	// OnlyBatch means that the stage has no other batch, so that nothing is worth keeping for one.
@@ -267,7 +271,7 @@ type Attempt struct {
 	// Unread replaces SkipUnread in a batch that may end before the record. It may be nil.
 	Unread func(bad *BadRecord) error
 
-	// Calls has the rules for a step that calls the user's code. It is nil in a stream.
+	// Calls has the rules for a step that calls the user's code.
 	Calls *Calls
 	// Permit waits until the job's rate allows one more call. It is nil if the job has no rate.
 	Permit func(ctx context.Context) error

@@ -118,9 +118,6 @@ func (r *runs) handBack(it item) bool { return r.attempt.Calls.HandBack(r.mark(i
 func (r *runs) giveUp(it item, failure *processor.Failure) error {
 	bad := it.record()
 	bad.Reason = failure.Error()
-	if r.attempt.Calls == nil { // a stream would repeat the good runs of its epoch
-		return r.attempt.Skip(bad)
-	}
 	failure.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
 	return r.attempt.GiveUp(r.mark(bad), bad, failure)
 }

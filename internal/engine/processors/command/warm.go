@@ -39,6 +39,10 @@ func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	if err != nil {
 		return err
 	}
+	if a.StartOnly {
+		w.keep(k)
+		return nil
+	}
 	if err := permit(ctx, a); err != nil {
 		w.keep(k)
 		return err

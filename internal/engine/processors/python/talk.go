@@ -41,6 +41,9 @@ func (f *function) Run(ctx context.Context, a *processor.Attempt, in processor.I
 }
 
 func (t *talk) run() error {
+	if t.attempt.StartOnly {
+		return t.acquire()
+	}
 	if err := t.openResults(); err != nil {
 		return err
 	}
@@ -80,12 +83,12 @@ func (t *talk) callBlock(b *block) error {
 
 // callEmpty calls a function of batches without records, because its result may have columns or a total.
 // But a batch that is sized by time is empty by chance, and many models refuse an empty table. So only
-// the first such batch asks, in case that all are empty, and its call may fail.
+// the first such batch asks, in case that all are empty, and its call may fail. So may that of a stream.
 func (t *talk) callEmpty(b *block) (err error) {
-	switch {
-	case t.attempt.Calls.Rules().For == 0:
+	switch rules := t.attempt.Calls.Rules(); {
+	case rules.For == 0 && !rules.Endless:
 		err = t.callBatch(b, 0)
-	case t.attempt.Position == 0:
+	case t.attempt.Position == 0, rules.Endless:
 		_, err = t.request(b, 0)
 	}
 	return err
@@ -226,7 +229,7 @@ func (t *talk) logFirst(f *fault, b *block, from, end int) {
 	if t.attempt.Log == nil || f.kind == faultBad {
 		return
 	}
-	if t.attempt.Calls == nil || t.mayRepeat() && !t.logged.Swap(true) { // otherwise the job fails at once
+	if t.attempt.Calls.Rules().Endless || t.mayRepeat() && !t.logged.Swap(true) { // otherwise the job fails at once
 		where := ""
 		if end-from == 1 {
 			where = format.Where(b.place(from))

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/needs"
@@ -64,7 +65,8 @@ func (p *Pool) Step(job *pb.JobContext, planned *pb.Step, makeStep func(gpus []s
 	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
 		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
 	}
-	s.shared = job.GetStage().GetCalls().GetShared() || s.slots == 0 && s.share == 0
+	inLanes := s.streams() && api.SharesProcess(planned.GetPython().GetFunction(), planned.GetPython().GetOptions())
+	s.shared = job.GetStage().GetCalls().GetShared() || inLanes || s.slots == 0 && s.share == 0
 	return s
 }
 

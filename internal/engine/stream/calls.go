@@ -1,0 +1,111 @@
+package stream
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// maxLanes limits the calls that share a process.
+const maxLanes = 1024
+
+// lanes returns how many slices the keeper's own slot runs at once. That is 1, unless the calls of each of
+// the stream's functions share a process.
+func lanes(plan *pb.StreamStep, job *pb.JobContext) int {
+	n := 1
+	for _, step := range plan.GetRows() {
+		if p := step.GetPython(); api.SharesProcess(p.GetFunction(), p.GetOptions()) {
+			n = min(cmp.Or(int(job.GetSpec().GetLimits().GetConcurrency()), api.DefaultSharedCalls), maxLanes)
+		} else if callsUsersCode(step) {
+			return 1
+		}
+	}
+	return n
+}
+
+func callsUsersCode(step *pb.Step) bool {
+	return step.GetCommand() != nil || step.GetPython() != nil || step.GetFunction() != nil
+}
+
+// withCallRules returns a Deps.Make whose programs and functions follow the job's retries and timeout.
+func withCallRules(makeStep func(*pb.Step) (processor.Step, error), spec *pb.JobSpec) func(*pb.Step) (processor.Step, error) {
+	return func(planned *pb.Step) (processor.Step, error) {
+		made, err := makeStep(planned)
+		if err != nil || !callsUsersCode(planned) {
+			return made, err
+		}
+		each := planned.GetCommand().GetEach()
+		c := &callingStep{Step: made, rules: processor.CallRules{Retries: int(spec.GetRetries()), Futile: new(atomic.Int64), Endless: true}}
+		c.proven.Store(each) // all runs of such a program may fail
+		if spec.Retries == nil && !each {
+			c.rules.Retries = api.DefaultRetries
+		}
+		if timeout := spec.GetLimits().GetBatchTimeout().AsDuration(); each || planned.GetPython() != nil {
+			c.rules.Timeout = timeout
+		} else {
+			c.sliceTimeout = timeout
+		}
+		return c, nil
+	}
+}
+
+// callingStep is a program or a function of a stream.
+type callingStep struct {
+	processor.Step
+	rules        processor.CallRules
+	sliceTimeout time.Duration // of a step that doesn't time its own calls; 0 for none
+
+	proven atomic.Bool  // failures are the records' fault, because one record has passed
+	failed atomic.Int64 // records until then
+}
+
+var errSliceTimeout = errors.New("the slice ran too long")
+
+// Run runs the step over one slice.
+func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	own, rules := *a, c.rules
+	if !c.proven.Load() && !a.Executes { // a new executor may begin in a run of bad records
+		rules.BeforeSkip = c.refuseAllAlike(&own)
+	}
+	own.Calls, own.Divisible = processor.NewCalls(rules), true
+	if c.sliceTimeout > 0 {
+		var stop context.CancelFunc
+		ctx, stop = context.WithTimeoutCause(ctx, c.sliceTimeout, errSliceTimeout)
+		defer stop()
+	}
+	err := c.Step.Run(ctx, &own, in, out)
+	if err != nil && errors.Is(context.Cause(ctx), errSliceTimeout) {
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "stage %s ran longer than the %v allowed (raise --timeout)", a.Stage, c.sliceTimeout)
+	}
+	return err
+}
+
+// refuseAllAlike watches a run. Its result fails when too many records have failed before any has passed.
+func (c *callingStep) refuseAllAlike(a *processor.Attempt) func(processor.Mark, *processor.Failure) error {
+	var read, failed atomic.Int64
+	count := a.Read
+	a.Read = func(records, bytes int64) {
+		if count(records, bytes); read.Add(records) > failed.Load() {
+			c.proven.Store(true)
+		}
+	}
+	return func(at processor.Mark, failure *processor.Failure) error {
+		nonePassed := at.Index < failed.Add(1) && !c.proven.Load() // a step may count its records late
+		if nonePassed && c.failed.Add(1) > allAlike {
+			return stepFault{failure}
+		}
+		return nil
+	}
+}
+
+// stepFault is a failure for which no record is set aside.
+type stepFault struct{ error }
+
+// Unwrap returns the failure.
+func (f stepFault) Unwrap() error { return f.error }

@@ -1,0 +1,49 @@
+package peer
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"net"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestIdleConnectionLasts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		near, far := net.Pipe()
+		a, b := New(t.Context(), near), New(t.Context(), far)
+		defer a.Close(nil)
+		defer b.Close(nil)
+		want := Message{[]byte("head"), nil, bytes.Repeat([]byte("abc"), 3*bufferBytes)}
+		go func() { _, _ = a.Receive() }()
+		time.AfterFunc(time.Minute, func() { a.Send(want) })
+		if got, err := b.Receive(); err != nil || !slices.EqualFunc(got, want, bytes.Equal) {
+			t.Errorf("got %d parts, %v", len(got), err)
+		}
+	})
+}
+
+func TestFrozenPeerIsNoticed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		near, _ := net.Pipe()
+		c, began := New(t.Context(), near), time.Now()
+		defer c.Close(nil)
+		c.Send(Message{[]byte("never read")})
+		if _, err := c.Receive(); !errors.Is(err, ErrSilent) || time.Since(began) > 6*time.Second {
+			t.Errorf("%v after %v", err, time.Since(began))
+		}
+	})
+}
+
+func TestDeclaredSizesAreBounded(t *testing.T) {
+	for _, before := range [][]byte{nil, {1}, {2, 1, 'a'}} {
+		data := binary.AppendUvarint(before, maxBytes)
+		if _, err := read(bufio.NewReader(bytes.NewReader(data))); !errors.Is(err, ErrTooLarge) {
+			t.Errorf("%x: %v", data, err)
+		}
+	}
+}

@@ -76,6 +76,7 @@
 //   - How many slots does a stream want? Learn in stream/pace/slots.go.
 //   - What does a stream replay? catchUp in stream/checkpoint.go.
 //   - When does a stream take a changed table? switchTables in stream/tables.go.
+//   - How does a slice reach another slot? employ in stream/remote.go, and serve in stream/serve.go.
 //   - How is a mark written? markEncoder in stream/mark.go.
 //   - Which addresses may a job reach? Rules in network/network.go.
 package engine

@@ -18,6 +18,9 @@ const maxLanes = 1024
 // lanes returns how many slices the keeper's own slot runs at once. That is 1, unless the calls of each of
 // the stream's functions share a process.
 func lanes(plan *pb.StreamStep, job *pb.JobContext) int {
+	if !spreads(plan) {
+		return 1
+	}
 	n := 1
 	for _, step := range plan.GetRows() {
 		if p := step.GetPython(); api.SharesProcess(p.GetFunction(), p.GetOptions()) {

@@ -108,7 +108,7 @@ func (e *execution) add(part *execution) {
 // that includes crashes.
 func breaks(err error, again bool) (*processor.Failure, bool) {
 	failure, is := errors.AsType[*processor.Failure](err)
-	if !is {
+	if !is || errors.As(err, new(stepFault)) {
 		return nil, false
 	}
 	switch failure.Class {

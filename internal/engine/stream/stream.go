@@ -62,6 +62,8 @@ type Deps struct {
 	Accept func(context.Context) (io.ReadWriteCloser, error)
 	// Dial waits for an executor's connection to its keeper.
 	Dial func(context.Context) (io.ReadWriteCloser, error)
+	// Draining is closed when the worker begins to leave; it may be nil.
+	Draining <-chan struct{}
 	// Every is the length of a lease; 0 means checkpointEvery.
 	Every time.Duration
 	// Stop is closed to end the job early; it may be nil.
@@ -80,6 +82,8 @@ type step struct {
 	job  *pb.JobContext
 	deps Deps
 
+	servers idleServers
+
 	lock   sync.Mutex
 	keeper *keeper     // waits for its next lease; may be nil
 	leave  *time.Timer // closes the keeper
@@ -90,8 +94,12 @@ func New(plan *pb.StreamStep, job *pb.JobContext, deps Deps) processor.Step {
 	return &step{plan: plan, job: job, deps: deps}
 }
 
-// Run follows the input from the checkpoint in `in` until the next checkpoint is due.
+// Run follows the input from the checkpoint in `in` until the next checkpoint is due. An executor's lease
+// answers slices instead, and several of those may run at once.
 func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
+	if a.Executes {
+		return s.execute(ctx, a)
+	}
 	k, err := s.resume(ctx, a, in)
 	if err != nil {
 		return err
@@ -167,15 +175,29 @@ func (s *step) put(k *keeper) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
 	s.keeper = k
-	s.leave = time.AfterFunc(letGo, func() { s.Close() }) //nolint:errcheck // there is no lease to report to
+	s.leave = time.AfterFunc(letGo, func() { s.closeKeeper() }) //nolint:errcheck // there is no lease to report to
 }
 
-// Close closes the waiting keeper.
+// Close closes the waiting keeper and executors.
 func (s *step) Close() error {
+	defer s.servers.close()
+	return s.closeKeeper()
+}
+
+func (s *step) closeKeeper() error {
 	if k := s.take(); k != nil {
 		return k.close()
 	}
 	return nil
+}
+
+// stepMaker returns the function that makes the steps of one slot.
+func (s *step) stepMaker(ts *tables) func(*pb.Step) (processor.Step, error) {
+	makeStep := s.deps.Make
+	if len(s.plan.GetKept()) > 0 {
+		makeStep = ts.makeStep
+	}
+	return withCallRules(makeStep, s.job.GetSpec())
 }
 
 // begin makes a keeper that continues from a checkpoint, or from the start if that is nil.
@@ -188,10 +210,8 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 			err = errors.Join(err, k.close())
 		}
 	}()
-	makeStep := s.deps.Make
-	if k.tables.deps = s.deps; len(s.plan.GetKept()) > 0 {
-		makeStep = k.tables.makeStep
-	}
+	k.tables.deps = s.deps
+	makeStep := s.stepMaker(k.tables)
 	if err = k.open(makeStep); err != nil {
 		return nil, err
 	}
@@ -235,7 +255,8 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if err != nil {
 		return nil, err
 	}
-	k.hire(1)
+	k.hire(lanes(s.plan, s.job))
+	k.admit(s.deps.Accept)
 	k.read(input)
 	return k, nil
 }

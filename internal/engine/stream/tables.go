@@ -8,6 +8,7 @@ import (
 	"io"
 	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -48,6 +49,8 @@ type snapshot struct {
 	TooLarge bool `json:",omitempty"`
 
 	content []byte
+	hashing sync.Once
+	hash    string // see identity
 }
 
 // tables holds the snapshots of a stream's tables. It is empty if the stream has no state.
@@ -266,24 +269,33 @@ type snapshotStep struct {
 	processor.Step
 	planned *pb.Step
 	tables  *tables
-	used    []*snapshot // by Step
-	reads   []processor.Read
+
+	lock  sync.Mutex  // slices may run at once, but not while snapshots change
+	used  []*snapshot // by Step
+	reads []processor.Read
 }
 
 // Run makes the step again if a snapshot has changed, and runs it.
 func (s *snapshotStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	var current []*snapshot
-	for _, t := range tablesOf(s.planned) {
-		current = append(current, s.tables.snapshots[tableKey(s.planned, t)])
-	}
-	if !slices.Equal(current, s.used) {
-		if err := s.use(current); err != nil {
-			return err
-		}
+	if err := s.update(); err != nil {
+		return err
 	}
 	own := *a
 	own.Reads = s.reads
 	return s.Step.Run(ctx, &own, in, out)
+}
+
+func (s *snapshotStep) update() error {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	var current []*snapshot
+	for _, t := range tablesOf(s.planned) {
+		current = append(current, s.tables.snapshots[tableKey(s.planned, t)])
+	}
+	if slices.Equal(current, s.used) {
+		return nil
+	}
+	return s.use(current)
 }
 
 // use replaces the step with one that reads snapshots like the outputs of an earlier stage.
@@ -296,7 +308,7 @@ func (s *snapshotStep) use(snapshots []*snapshot) error {
 		}
 		t.OfStages, t.Reloads, t.Columns = true, false, snapshots[i].Columns
 		content := snapshots[i].content
-		reads = append(reads, processor.Read{Table: t.GetName(), Broadcast: "snapshot " + snapshots[i].Version, Parts: []processor.Part{{
+		reads = append(reads, processor.Read{Table: t.GetName(), Broadcast: "snapshot " + snapshots[i].identity(), Parts: []processor.Part{{
 			Rows:    snapshots[i].Rows,
 			Open:    func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil },
 			Records: func(context.Context) processor.Records { return format.ArrowRecords(bytes.NewReader(content)) },

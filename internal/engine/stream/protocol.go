@@ -1,0 +1,185 @@
+package stream
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/peer"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// An executor begins a connection with a hello. The keeper sends requests, and each gets a reply. The first
+// request has no records, and makes the executor start its programs. At the end of its lease, the executor
+// says that it leaves, and the keeper closes the connection when it has all replies.
+//
+// A change of these messages needs a new api.PlanVersion, which all workers of a job share.
+
+// message is a hello, a request or a reply.
+type message interface{ fields(*peer.Codec) }
+
+// send writes a message. If that fails, the connection ends.
+func send(conn *peer.Conn, m message) {
+	if parts, err := peer.Encode(m.fields); err != nil {
+		conn.Close(err)
+	} else {
+		conn.Send(parts)
+	}
+}
+
+// receive reads a message. If that fails, the connection ends.
+func receive(conn *peer.Conn, m message) error {
+	parts, err := conn.Receive()
+	if err == nil {
+		err = peer.Decode(parts, m.fields)
+	}
+	if err != nil {
+		conn.Close(err)
+	}
+	return err
+}
+
+// hello introduces an executor.
+type hello struct {
+	plan   string            // the digest of its steps
+	tables map[string]string // the identities of the snapshots that it has, by tableKey
+}
+
+func (h *hello) fields(c *peer.Codec) {
+	peer.Bytes(c, &h.plan)
+	peer.Map(c, &h.tables, peer.Bytes)
+}
+
+// request is a slice, with only the snapshots that the executor lacks. It has no keeper's ID, because a
+// connection has one keeper.
+type request slice
+
+func (r *request) fields(c *peer.Codec) {
+	peer.Int(c, &r.name.Number)
+	peer.List(c, &r.pieces, pieceFields)
+	peer.Int(c, &r.bound)
+	peer.Int(c, &r.since)
+	peer.Map(c, &r.snapshots, snapshotFields)
+	peer.Bool(c, &r.maySkip)
+	peer.Bool(c, &r.again)
+	peer.Bool(c, &r.proven)
+}
+
+func pieceFields(c *peer.Codec, p *sources.Piece) {
+	peer.Bytes(c, &p.Fragment)
+	peer.Bytes(c, &p.Name)
+	peer.Int(c, &p.From)
+	peer.Int(c, &p.To)
+	peer.List(c, &p.Columns, peer.Bytes)
+	peer.Bytes(c, &p.Text)
+	left := len(p.Text)
+	peer.List(c, &p.Ends, func(c *peer.Codec, end *sources.End) {
+		peer.Int(c, &end.Bytes)
+		peer.Int(c, &end.Position)
+		peer.Bytes(c, &end.Envelope)
+		if left -= end.Bytes; end.Bytes < 0 || left < 0 {
+			c.Check(peer.ErrMalformed)
+		}
+	})
+}
+
+// identity returns a digest of the content. Version is no substitute: it also moves when a read fails.
+func (s *snapshot) identity() string {
+	s.hashing.Do(func() {
+		s.hash = fmt.Sprintf("%x/%s/%t", sha256.Sum256(s.content), digest(&pb.Table{Columns: s.Columns}), s.TooLarge)
+	})
+	return s.hash
+}
+
+func snapshotFields(c *peer.Codec, p **snapshot) {
+	s := peer.Made(p)
+	peer.List(c, &s.Columns, func(c *peer.Codec, column **pb.Column) { protoField(c, peer.Made(column)) })
+	peer.Int(c, &s.Rows)
+	peer.Bool(c, &s.TooLarge)
+	peer.Bytes(c, &s.content)
+}
+
+// reply answers a request, or says that the executor leaves.
+type reply struct {
+	leaves bool
+	number uint64 // of the slice
+	answer
+	failure *processor.Failure // of the steps; may be nil
+}
+
+func (r *reply) fields(c *peer.Codec) {
+	peer.Bool(c, &r.leaves)
+	peer.Int(c, &r.number)
+	peer.List(c, &r.made.Records, batchField)
+	peer.Bytes(c, &r.made.Text)
+	peer.Map(c, &r.high, peer.Int)
+	peer.List(c, &r.bad, badRecordFields)
+	peer.Map(c, &r.counters, peer.Int)
+	peer.Bool(c, &r.passed)
+	for _, count := range []*int64{(*int64)(&r.took), &r.records, &r.bytes, &r.late} {
+		if peer.Int(c, count); *count < 0 {
+			c.Check(peer.ErrMalformed)
+		}
+	}
+	if peer.If(c, r.failure != nil) {
+		f := peer.Made(&r.failure)
+		peer.Int(c, &f.Class)
+		peer.Bool(c, &f.InTable)
+		if protoField(c, peer.Made(&f.Detail)); !failsAnywhere(f) {
+			c.Check(peer.ErrMalformed)
+		}
+	}
+}
+
+// failsAnywhere reports whether a failure comes from the steps or the records, and not from the worker.
+func failsAnywhere(f *processor.Failure) bool {
+	_, is := breaks(f, true)
+	return is
+}
+
+func badRecordFields(c *peer.Codec, p **processor.BadRecord) {
+	bad := peer.Made(p)
+	peer.Bytes(c, &bad.File)
+	peer.Int(c, &bad.Offset)
+	peer.Bytes(c, &bad.Record)
+	peer.Bytes(c, &bad.Reason)
+	peer.Bytes(c, &bad.Trace)
+	if peer.If(c, bad.Call != nil) {
+		protoField(c, peer.Made(&bad.Call))
+	}
+}
+
+func protoField(c *peer.Codec, m proto.Message) {
+	data, err := proto.Marshal(m)
+	if peer.Bytes(c, &data); c.Reads {
+		err = proto.Unmarshal(data, m)
+	}
+	c.Check(err)
+}
+
+// batchField is an Arrow stream of one batch, since a function's batches may differ in their columns.
+func batchField(c *peer.Codec, batch *arrow.RecordBatch) {
+	var stream bytes.Buffer
+	if !c.Reads {
+		w := ipc.NewWriter(&stream, ipc.WithSchema((*batch).Schema()))
+		c.Check(errors.Join(w.Write(*batch), w.Close()))
+	}
+	data := stream.Bytes()
+	if peer.Bytes(c, &data); !c.Reads {
+		return
+	}
+	for read, err := range format.ArrowRecords(bytes.NewReader(data)) {
+		if c.Check(err); err == nil {
+			read.Retain()
+			*batch = read
+		}
+	}
+}

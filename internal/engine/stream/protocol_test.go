@@ -1,0 +1,74 @@
+package stream
+
+import (
+	"bytes"
+	"reflect"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/peer"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// sampleMessages names no fields of a request or an answer, so that a new field breaks this test.
+func sampleMessages(t testing.TB) (*request, *reply) {
+	schema := arrow.NewSchema([]arrow.Field{{Name: "a", Type: arrow.BinaryTypes.String, Nullable: true}}, nil)
+	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"a":"x"},{"a":null},{"a":"z"}]`))
+	if err != nil {
+		t.Fatal(err)
+	}
+	pieces := []sources.Piece{
+		{Fragment: "\xff", Name: "n", From: 1, To: 2, Columns: []string{"a"}, Text: []byte("a\n"), Ends: []sources.End{{Bytes: 2, Position: 2, Envelope: "\x00"}}},
+		{Ends: []sources.End{}}, {},
+	}
+	tables := map[string]*snapshot{"t": {Rows: 1, TooLarge: true, content: []byte("c")}}
+	made := streaming.Results{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
+	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
+	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, true, 1, 2, 3, 4}
+	return &request{queue.Name{Number: 7}, pieces, 5, clock.Never, tables, true, true, true}, &reply{true, 7, got, processor.Fatal("no")}
+}
+
+func TestMessagesKeepAllFields(t *testing.T) {
+	asked, replied := sampleMessages(t)
+	gotRequest, got := new(request), new(reply)
+	for from, to := range map[message]message{asked: gotRequest, replied: got} {
+		parts, err := peer.Encode(from.fields)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for n := range len(parts) + 1 {
+			if err := peer.Decode(parts[:n], to.fields); (err == nil) != (n == len(parts)) {
+				t.Fatalf("%d of %d parts: %v", n, len(parts), err)
+			}
+		}
+	}
+	if !array.RecordEqual(got.made.Records[0], replied.made.Records[0]) || got.failure.Error() != "no" {
+		t.Errorf("got %v and %v", got.made.Records, got.failure)
+	}
+	got.made.Records, got.failure = replied.made.Records, replied.failure
+	if !reflect.DeepEqual(asked, gotRequest) || !reflect.DeepEqual(replied, got) {
+		t.Errorf("got %+v and %+v", gotRequest, got)
+	}
+}
+
+func FuzzMessages(f *testing.F) {
+	separator := []byte("|#")
+	asked, replied := sampleMessages(f)
+	for _, m := range []message{asked, replied} {
+		parts, _ := peer.Encode(m.fields)
+		f.Add(bytes.Join(parts, separator))
+	}
+	f.Fuzz(func(_ *testing.T, data []byte) {
+		for _, m := range []message{new(hello), new(request), new(reply)} {
+			_ = peer.Decode(bytes.Split(data, separator), m.fields)
+		}
+	})
+}

@@ -1,0 +1,155 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"sync"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream/peer"
+)
+
+// admit accepts executors until the keeper ends.
+func (k *keeper) admit(accept func(context.Context) (io.ReadWriteCloser, error)) {
+	if accept == nil || !spreads(k.plan) || lanes(k.plan, k.job) > 1 {
+		return
+	}
+	k.crew.running.Go(func() {
+		for {
+			raw, err := accept(k.crew.ctx)
+			if err != nil {
+				return
+			}
+			k.crew.running.Go(func() { k.employ(peer.New(k.crew.ctx, raw)) })
+		}
+	})
+}
+
+// employ lets an executor start its programs, and then keeps it in the crew until it leaves or is lost.
+func (k *keeper) employ(conn *peer.Conn) {
+	defer conn.Close(nil)
+	x, err := greet(conn, k.plan)
+	if err != nil {
+		return
+	}
+	k.crew.post(func() {
+		start := &slice{snapshots: maps.Clone(k.tables.snapshots)}
+		k.crew.running.Go(func() {
+			if _, err := x.execute(k.crew.ctx, start); err == nil {
+				context.AfterFunc(x.stays, k.crew.join(x))
+			}
+		})
+	})
+	if err := x.listen(); errors.Is(err, peer.ErrSilent) || errors.Is(err, peer.ErrMalformed) || errors.Is(err, peer.ErrTooLarge) {
+		if a := k.own.attempt.Load(); a != nil && a.Log != nil {
+			a.Log(fmt.Appendf(nil, "an executor is lost, and its records run again: %v\n", err))
+		}
+	}
+}
+
+// remoteExecutor is the keeper's end of the connection to an executor on another slot.
+type remoteExecutor struct {
+	conn  *peer.Conn
+	stays context.Context // ends when the executor takes no new slices
+	leave context.CancelFunc
+
+	sending sync.Mutex
+	tables  map[string]string // see hello
+
+	lock sync.Mutex
+	open map[uint64]chan *reply // by the slice's number; closed if no reply comes
+}
+
+// greet reads an executor's hello.
+func greet(conn *peer.Conn, plan *pb.StreamStep) (*remoteExecutor, error) {
+	var h hello
+	if err := receive(conn, &h); err != nil {
+		return nil, err
+	}
+	if h.plan != digest(plan) {
+		return nil, errors.New("the executor has another plan")
+	}
+	x := &remoteExecutor{conn: conn, tables: h.tables, open: map[uint64]chan *reply{}}
+	x.stays, x.leave = context.WithCancel(conn.Context())
+	return x, nil
+}
+
+func (x *remoteExecutor) execute(_ context.Context, s *slice) (*answer, error) {
+	replied := x.expect(s.name.Number)
+	if replied == nil {
+		return nil, errLost
+	}
+	x.request(s)
+	switch r := <-replied; { // the connection ends with the keeper
+	case r == nil:
+		return nil, errLost
+	case r.failure != nil:
+		return &r.answer, r.failure
+	default:
+		return &r.answer, nil
+	}
+}
+
+// expect returns the channel for a slice's reply, or nil if the executor takes no new slices.
+func (x *remoteExecutor) expect(number uint64) chan *reply {
+	x.lock.Lock()
+	defer x.lock.Unlock()
+	if x.stays.Err() != nil {
+		return nil
+	}
+	x.open[number] = make(chan *reply, 1)
+	return x.open[number]
+}
+
+func (x *remoteExecutor) request(s *slice) {
+	x.sending.Lock()
+	defer x.sending.Unlock()
+	r := request(*s)
+	r.snapshots = map[string]*snapshot{}
+	for key, table := range s.snapshots {
+		if x.tables[key] != table.identity() {
+			r.snapshots[key], x.tables[key] = table, table.identity()
+		}
+	}
+	send(x.conn, &r)
+}
+
+// listen passes replies on, until the executor has left or the connection fails.
+func (x *remoteExecutor) listen() error {
+	defer x.abandon()
+	for {
+		r := &reply{}
+		if err := receive(x.conn, r); err != nil {
+			return err
+		}
+		if left := x.deliver(r); left {
+			return nil
+		}
+	}
+}
+
+// deliver passes a reply on, and reports whether it is the last.
+func (x *remoteExecutor) deliver(r *reply) (left bool) {
+	x.lock.Lock()
+	defer x.lock.Unlock()
+	if r.leaves {
+		x.leave()
+	} else if replied := x.open[r.number]; replied != nil {
+		replied <- r
+		delete(x.open, r.number)
+	}
+	return x.stays.Err() != nil && len(x.open) == 0
+}
+
+// abandon gives up the slices without a reply.
+func (x *remoteExecutor) abandon() {
+	x.lock.Lock()
+	defer x.lock.Unlock()
+	x.leave()
+	for _, replied := range x.open {
+		close(replied)
+	}
+}

@@ -1,0 +1,202 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/stream/peer"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/needs"
+)
+
+const (
+	// executeFor is the longest lease of an executor. Leases are up to a quarter shorter, so that they don't
+	// all end together.
+	executeFor = 20 * time.Second
+	// redialPause is the time between a broken connection and the next.
+	redialPause = 100 * time.Millisecond
+	// orphanGrace is how long a slice runs on without its keeper. Cancelling it ends its programs.
+	orphanGrace = 2 * time.Second
+)
+
+// server is an executor's own end: the steps and tables of one slot. It lasts from lease to lease.
+type server struct {
+	stateless
+	tables *tables
+	gpus   needs.Devices // of its programs
+	expiry *time.Timer   // closes it while it has no lease
+}
+
+// execute runs an executor's lease: it answers the slices of whichever keeper it reaches.
+func (s *step) execute(ctx context.Context, a *processor.Attempt) (err error) {
+	v := s.servers.take(a.LeasedGPUs)
+	if v == nil {
+		if v, err = s.newServer(a.LeasedGPUs); err != nil {
+			return err
+		}
+	}
+	stays, leave := context.WithTimeout(ctx, executeFor-rand.N(executeFor/4))
+	defer leave()
+	go func() {
+		select {
+		case <-s.deps.Draining:
+			leave()
+		case <-stays.Done():
+		}
+	}()
+	for err == nil && stays.Err() == nil {
+		if raw, failed := s.deps.Dial(stays); failed == nil {
+			err = v.serve(ctx, stays, a, peer.New(ctx, raw))
+		}
+		select {
+		case <-time.After(redialPause):
+		case <-stays.Done():
+		}
+	}
+	if err != nil {
+		return errors.Join(err, v.close())
+	}
+	s.servers.put(v)
+	return context.Cause(ctx)
+}
+
+func (s *step) newServer(gpus needs.Devices) (*server, error) {
+	v := &server{
+		stateless: stateless{plan: s.plan, job: s.job}, gpus: gpus,
+		tables: &tables{deps: s.deps, readers: map[string]tableReader{}, snapshots: map[string]*snapshot{}},
+	}
+	if err := v.open(s.stepMaker(v.tables)); err != nil {
+		return nil, errors.Join(err, v.close())
+	}
+	return v, nil
+}
+
+// serve answers slices until the connection ends, and asks for that when stays ends. It fails only if this
+// worker can't run the steps.
+func (v *server) serve(ctx, stays context.Context, a *processor.Attempt, conn *peer.Conn) error {
+	var listening sync.WaitGroup
+	defer listening.Wait()
+	defer conn.Close(nil)
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(conn.Context(), func() { time.AfterFunc(orphanGrace, cancel) })()
+
+	requests := make(chan *request, queue.MaxOpen)
+	listening.Go(func() {
+		defer close(requests)
+		for r := new(request); receive(conn, r) == nil; r = new(request) {
+			select {
+			case requests <- r:
+			case <-conn.Context().Done():
+			}
+		}
+	})
+	send(conn, v.hello())
+	defer context.AfterFunc(stays, func() { send(conn, &reply{leaves: true}) })()
+	for r := range requests {
+		if conn.Context().Err() != nil {
+			break
+		}
+		reply, err := v.answer(ctx, a, (*slice)(r))
+		if err == nil && ctx.Err() == nil {
+			send(conn, reply)
+		}
+		if reply.made.Release(); err != nil && ctx.Err() == nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (v *server) hello() *hello {
+	h := &hello{plan: digest(v.plan), tables: map[string]string{}}
+	for key, table := range v.tables.snapshots {
+		h.tables[key] = table.identity()
+	}
+	return h
+}
+
+// answer runs a slice. A failure that another worker would have too goes into the reply.
+func (v *server) answer(ctx context.Context, a *processor.Attempt, s *slice) (*reply, error) {
+	maps.Copy(v.tables.snapshots, s.snapshots)
+	r := &reply{number: s.name.Number}
+	if len(s.pieces) == 0 {
+		return r, v.start(ctx, a)
+	}
+	got, err := v.runSlice(ctx, a, s)
+	r.answer = *got
+	if f, is := errors.AsType[*processor.Failure](err); is && failsAnywhere(f) {
+		r.failure, err = &processor.Failure{Class: f.Class, Detail: api.ClipFailure(f.Detail), InTable: f.InTable}, nil
+	}
+	return r, err
+}
+
+// start starts the processes that outlast a slice, because a slice that waits for them delays all results.
+func (v *server) start(ctx context.Context, a *processor.Attempt) error {
+	own := *a
+	own.StartOnly = true
+	for i, planned := range v.plan.GetRows() {
+		if !needs.IsWarm(planned) {
+			continue
+		}
+		if err := chain.Run(ctx, &own, v.rows[i:i+1], processor.Input{}, nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// idleServers holds the servers that wait for their next lease, for up to letGo.
+type idleServers struct {
+	lock    sync.Mutex
+	idle    []*server
+	unended sync.WaitGroup // the idle ones, and those that are being closed
+}
+
+// take returns the latest server with some GPUs, or nil.
+func (p *idleServers) take(gpus needs.Devices) *server {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	for i, v := range slices.Backward(p.idle) {
+		if v.gpus == gpus && v.expiry.Stop() {
+			p.idle = slices.Delete(p.idle, i, i+1)
+			p.unended.Done()
+			return v
+		}
+	}
+	return nil
+}
+
+func (p *idleServers) put(v *server) {
+	p.lock.Lock()
+	defer p.lock.Unlock()
+	p.unended.Add(1)
+	p.idle = append(p.idle, v)
+	v.expiry = time.AfterFunc(letGo, func() {
+		defer p.unended.Done()
+		v.close() //nolint:errcheck // there is no lease to report to
+		p.lock.Lock()
+		defer p.lock.Unlock()
+		p.idle = slices.DeleteFunc(p.idle, func(other *server) bool { return other == v })
+	})
+}
+
+// close closes all servers at once. No lease may be running.
+func (p *idleServers) close() {
+	p.lock.Lock()
+	for _, v := range p.idle {
+		if v.expiry.Stop() {
+			v.expiry.Reset(0)
+		}
+	}
+	p.lock.Unlock()
+	p.unended.Wait()
+}

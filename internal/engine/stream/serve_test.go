@@ -1,0 +1,306 @@
+package stream
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/stream/peer"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// rig runs a stream of the numbers below rigRecords in virtual time. Its function copies one in a second.
+type rig struct {
+	sources.Source
+	streaming.Sink
+
+	planned   *pb.Step
+	spec      *pb.JobSpec
+	executors int
+	fails     func(record, call int) bool // may be nil
+	wrap      func(net.Conn) net.Conn     // an executor's connection; may be nil
+	draining  chan struct{}
+
+	calls                         [rigRecords]atomic.Int64
+	made, leases, permits atomic.Int64
+	written                       string
+	bad                           []string
+	took                          time.Duration
+}
+
+const rigRecords = 200
+
+func numbersBelow(n int) (text string) {
+	for i := range n {
+		text += fmt.Sprintf("%03d\n", i)
+	}
+	return text
+}
+
+func (r *rig) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {
+	for i := range int64(rigRecords) {
+		p := sources.Piece{Fragment: "f", From: 4 * i, To: 4*i + 4, Text: fmt.Appendf(nil, "%03d\n", i), Came: time.Now()}
+		if err := to.Put(ctx, p); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *rig) Begin(context.Context) ([]byte, error) { return nil, nil }
+func (r *rig) Close() error                          { return nil }
+
+func (r *rig) Commit(_ context.Context, results *streaming.Results, _ []byte) error {
+	r.written += string(results.Text)
+	return nil
+}
+
+// makeStep makes a Go function, whatever is planned.
+func (r *rig) makeStep(*pb.Step) (processor.Step, error) {
+	r.made.Add(1)
+	functions, err := function.NewRegistry(function.Map("f", func(line string, emit func(string)) error {
+		n, _ := strconv.Atoi(line)
+		if call := r.calls[n].Add(1); r.fails != nil && r.fails(n, int(call)) {
+			return errors.New("refused")
+		}
+		<-time.After(time.Second)
+		emit(line)
+		return nil
+	}))
+	f := function.New(&pb.FunctionStep{Name: "f", Phase: pb.FunctionPhase_FUNCTION_PHASE_MAP}, functions)
+	started := false
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		if a.StartOnly {
+			started = true
+			return nil
+		} else if a.Executes && !started {
+			return processor.Fatal("a slice came before the start")
+		}
+		return f.Run(ctx, a, in, out)
+	}), err
+}
+
+func (r *rig) attempt(executes bool) *processor.Attempt {
+	return &processor.Attempt{
+		Executes: executes, Number: 1, Threads: 1, MemoryBytes: 64 << 20, MaySkip: !executes,
+		Read: func(int64, int64) {}, Delivered: func(*pb.Counters) {}, Status: func(string) {}, Last: func() {}, Count: func(string, int64) {},
+		Skip:   func(bad *processor.BadRecord) error { r.bad = append(r.bad, string(bad.Record)); return nil },
+		Permit: func(context.Context) error { r.permits.Add(1); return nil },
+	}
+}
+
+func (r *rig) deps() Deps {
+	dialed := make(chan net.Conn)
+	return Deps{
+		Make: r.makeStep, Every: time.Hour, Draining: r.draining,
+		Source: func() (sources.Source, error) { return r, nil }, Sink: func() (streaming.Sink, error) { return r, nil },
+		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) {
+			select {
+			case conn := <-dialed:
+				return conn, nil
+			case <-ctx.Done():
+				return nil, ctx.Err()
+			}
+		},
+		Dial: func(ctx context.Context) (io.ReadWriteCloser, error) {
+			near, far := net.Pipe()
+			if r.wrap != nil {
+				near = r.wrap(near)
+			}
+			select {
+			case dialed <- far:
+				return near, nil
+			case <-ctx.Done():
+				return nil, ctx.Err()
+			}
+		},
+	}
+}
+
+func pythonStep(threads bool) *pb.Step {
+	return &pb.Step{Processor: &pb.Step_Python{Python: &pb.PythonStep{Function: "f.py:f", Options: &pb.PythonOptions{Threads: threads}}}}
+}
+
+func linesJob(spec *pb.JobSpec) *pb.JobContext {
+	return &pb.JobContext{JobId: "job", Spec: spec, Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}}
+}
+
+// follow runs the stream to its end, and renews the executors' leases.
+func (r *rig) follow(t *testing.T) (err error) {
+	synctest.Test(t, func(t *testing.T) {
+		s := New(&pb.StreamStep{Rows: []*pb.Step{r.planned}}, linesJob(r.spec), r.deps())
+		defer s.Close()
+		var executors sync.WaitGroup
+		defer executors.Wait()
+		ctx, stop := context.WithCancel(t.Context())
+		defer stop()
+		for range r.executors {
+			executors.Go(func() {
+				for s.Run(ctx, r.attempt(true), processor.Input{}, nil) == nil {
+					r.leases.Add(1)
+				}
+			})
+		}
+		began := time.Now()
+		err = s.Run(ctx, r.attempt(false), processor.Input{}, &streaming.Results{})
+		r.took = time.Since(began)
+	})
+	return err
+}
+
+func (r *rig) mustWrite(t *testing.T, want string) (calls int64) {
+	t.Helper()
+	if err := r.follow(t); err != nil || r.written != want {
+		t.Fatalf("wrote %q: %v", r.written, err)
+	}
+	for i := range r.calls {
+		calls += r.calls[i].Load()
+	}
+	if r.permits.Load() < calls {
+		t.Errorf("%d calls had %d permits", calls, r.permits.Load())
+	}
+	return calls
+}
+
+func TestLeasesOfExecutorsRepeatNothing(t *testing.T) {
+	r := &rig{planned: pythonStep(false), executors: 3}
+	calls := r.mustWrite(t, numbersBelow(rigRecords))
+	if calls != rigRecords || r.made.Load() != 4 || r.leases.Load() < 3 || r.took > rigRecords*time.Second/3 {
+		t.Errorf("%d calls in %v, with %d steps and %d leases", calls, r.took, r.made.Load(), r.leases.Load())
+	}
+}
+
+// mute is a connection whose writes vanish from some time on.
+type mute struct {
+	net.Conn
+	from time.Time
+}
+
+func (m mute) Write(p []byte) (int, error) {
+	if time.Now().After(m.from) {
+		return len(p), nil
+	}
+	return m.Conn.Write(p)
+}
+
+func TestSlicesOfLostExecutorsRunAgain(t *testing.T) {
+	const life = 3500 * time.Millisecond
+	for name, wrap := range map[string]func(net.Conn) net.Conn{
+		"dead":   func(c net.Conn) net.Conn { time.AfterFunc(life, func() { c.Close() }); return c },
+		"frozen": func(c net.Conn) net.Conn { return mute{c, time.Now().Add(life)} },
+	} {
+		r := &rig{planned: pythonStep(false), executors: 2, wrap: wrap}
+		if calls := r.mustWrite(t, numbersBelow(rigRecords)); calls == rigRecords {
+			t.Errorf("%s: no slice was lost", name)
+		}
+	}
+}
+
+func TestADrainEndsAnExecutorsLease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, began := &rig{draining: make(chan struct{})}, time.Now()
+		s := New(&pb.StreamStep{}, linesJob(nil), r.deps())
+		defer s.Close()
+		time.AfterFunc(time.Second, func() { close(r.draining) })
+		if err := s.Run(t.Context(), r.attempt(true), processor.Input{}, nil); err != nil || time.Since(began) != time.Second {
+			t.Errorf("%v after %v", err, time.Since(began))
+		}
+	})
+}
+
+func TestOnlyFailedCallsAreRepeated(t *testing.T) {
+	const good = 170
+	r := &rig{planned: pythonStep(false), executors: 3, spec: &pb.JobSpec{Retries: new(uint32(2))}}
+	r.fails = func(record, call int) bool { return record >= good || record%10 == 0 && call == 1 }
+	calls := r.mustWrite(t, numbersBelow(good))
+	if calls != good+good/10+3*(rigRecords-good) || r.written+strings.Join(r.bad, "\n")+"\n" != numbersBelow(rigRecords) {
+		t.Errorf("%d calls set aside %q", calls, r.bad)
+	}
+}
+
+func TestAFunctionThatAlwaysFailsStopsTheStream(t *testing.T) {
+	r := &rig{planned: pythonStep(false), fails: func(int, int) bool { return true }}
+	if err := r.follow(t); err == nil || len(r.bad) > allAlike {
+		t.Errorf("%d records were set aside: %v", len(r.bad), err)
+	}
+}
+
+func TestSharedCallsOverlapOnOneSlot(t *testing.T) {
+	r := &rig{planned: pythonStep(true), spec: &pb.JobSpec{Limits: &pb.Limits{Concurrency: 5}}}
+	r.mustWrite(t, numbersBelow(rigRecords))
+	if least := rigRecords * time.Second / 5; r.made.Load() != 1 || r.took < least || r.took > 2*least {
+		t.Errorf("%d steps took %v", r.made.Load(), r.took)
+	}
+}
+
+func TestTheTimeoutLimitsAProgramsSlice(t *testing.T) {
+	hangs := func(*pb.Step) (processor.Step, error) {
+		return processor.StepFunc(func(ctx context.Context, _ *processor.Attempt, _ processor.Input, _ processor.Output) error {
+			<-ctx.Done()
+			return ctx.Err()
+		}), nil
+	}
+	spec := &pb.JobSpec{Limits: &pb.Limits{BatchTimeout: durationpb.New(time.Millisecond)}}
+	s, _ := withCallRules(hangs, spec)(&pb.Step{Processor: &pb.Step_Command{Command: &pb.CommandStep{}}})
+	err := s.Run(t.Context(), &processor.Attempt{}, processor.Input{}, nil)
+	if _, bisects := breaks(err, true); !bisects || !strings.Contains(err.Error(), "--timeout") {
+		t.Error(err)
+	}
+}
+
+func TestExecutorsReadTheSlicesSnapshots(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		planned, made := pythonStep(false), 0
+		planned.Tables = []*pb.Table{{Name: "teams"}}
+		s := &step{plan: &pb.StreamStep{Rows: []*pb.Step{planned}, Kept: []*pb.Column{{}}}, job: linesJob(nil)}
+		s.deps.Make = func(*pb.Step) (processor.Step, error) {
+			made++
+			return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
+				table, _ := a.Reads[0].Parts[0].Open(ctx)
+				_, err := io.Copy(out, table)
+				return err
+			}), nil
+		}
+		v, err := s.newServer(0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, contents := range []string{"red red blue", "blue red"} { // of two keepers
+			near, far := net.Pipe()
+			go v.serve(t.Context(), t.Context(), &processor.Attempt{}, peer.New(t.Context(), far)) //nolint:errcheck // execute fails too
+			x, err := greet(peer.New(t.Context(), near), s.plan)
+			if err != nil {
+				t.Fatal(err)
+			}
+			go x.listen() //nolint:errcheck // execute fails too
+			for content := range bytes.FieldsSeq([]byte(contents)) {
+				tables := map[string]*snapshot{"function/teams": {Version: "same", content: content}}
+				got, err := x.execute(t.Context(), &slice{pieces: []sources.Piece{{Text: []byte("a\n")}}, snapshots: tables})
+				if err != nil || !bytes.Equal(got.made.Text, content) {
+					t.Fatalf("want %s, got %v, %v", content, got, err)
+				}
+			}
+			x.conn.Close(nil)
+			synctest.Wait()
+		}
+		if made != 4 {
+			t.Errorf("the step was made %d times, want once and for three changes", made)
+		}
+	})
+}

@@ -1,0 +1,165 @@
+package stream
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// stamps is a source whose records are their own times.
+type stamps struct {
+	sources.Source
+	before, after int // records a second
+	change        time.Time
+}
+
+func (s *stamps) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) (err error) {
+	for at := int64(0); err == nil && ctx.Err() == nil; {
+		text := fmt.Appendln(nil, time.Now().UnixMicro())
+		p := sources.Piece{Fragment: "f", From: at, To: at + int64(len(text)), Text: text, Came: time.Now()}
+		at, err = p.To, to.Put(ctx, p)
+		rate := s.after
+		if time.Now().Before(s.change) {
+			rate = s.before
+		}
+		<-time.After(time.Second / time.Duration(rate))
+	}
+	return err
+}
+
+// service is a step that takes 20 ms for a line, and longer if it has more callers than its capacity.
+type service struct {
+	capacity int64
+	callers  atomic.Int64
+}
+
+func (s *service) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	s.callers.Add(1)
+	defer s.callers.Add(-1)
+	var text strings.Builder
+	for _, part := range in.Parts {
+		from, err := part.Open(ctx)
+		if err == nil {
+			_, err = io.Copy(&text, from)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	for line := range strings.Lines(text.String()) {
+		a.Read(1, int64(len(line)))
+		<-time.After(20 * time.Millisecond * time.Duration(max(s.callers.Load(), s.capacity)) / time.Duration(s.capacity))
+	}
+	_, err := io.WriteString(out, text.String())
+	return err
+}
+
+func (*service) Close() error { return nil }
+
+// ageSink notes the highest age of the stamps from some time on. A commit takes 5 ms.
+type ageSink struct {
+	streaming.Sink
+	from   time.Time
+	oldest time.Duration
+}
+
+func (*ageSink) Begin(context.Context) ([]byte, error) { return nil, nil }
+func (*ageSink) Close() error                          { return nil }
+
+func (s *ageSink) Commit(_ context.Context, r *streaming.Results, _ []byte) error {
+	<-time.After(5 * time.Millisecond)
+	first, _, _ := strings.Cut(string(r.Text), "\n")
+	stamp, err := strconv.ParseInt(first, 10, 64)
+	if time.Now().After(s.from) {
+		s.oldest = max(s.oldest, time.Since(time.UnixMicro(stamp)))
+	}
+	return err
+}
+
+// otherSlot is an executor that runs one slice at a time.
+type otherSlot struct {
+	executor
+	busy chan struct{}
+}
+
+func (x otherSlot) execute(ctx context.Context, s *slice) (*answer, error) {
+	x.busy <- struct{}{}
+	defer func() { <-x.busy }()
+	return x.executor.execute(ctx, s)
+}
+
+// scaled runs a keeper for 20 s in a cluster of 16 slots, which each take 200 ms to come. It returns the
+// successive numbers of slots wanted, and the last limit.
+func scaled(t *testing.T, from *stamps, through *service, to *ageSink) (wanted []uint32, limit pb.StreamLimit) {
+	s := &step{
+		plan: &pb.StreamStep{Rows: []*pb.Step{{}}},
+		job:  &pb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{Format: pb.Format_FORMAT_LINES}}, Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}},
+		deps: Deps{
+			Make:   func(*pb.Step) (processor.Step, error) { return through, nil },
+			Source: func() (sources.Source, error) { return from, nil },
+			Sink:   func() (streaming.Sink, error) { return to, nil },
+		},
+	}
+	a := &processor.Attempt{Number: 1, Read: func(int64, int64) {}, Delivered: func(*pb.Counters) {}, Status: func(string) {}}
+	k, err := s.begin(t.Context(), a, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer k.close() //nolint:errcheck // these steps can't fail
+	granted := uint32(1)
+	a.Stream = func(status *pb.StreamStatus) {
+		wanted, limit = append(wanted, status.WantedSlots), status.Limit
+		for ; granted < min(status.WantedSlots, 16); granted++ {
+			time.AfterFunc(200*time.Millisecond, func() { k.crew.join(otherSlot{k.own, make(chan struct{}, 1)}) })
+		}
+	}
+	if _, err := newLease(t.Context(), k, a, 20*time.Second).run(io.Discard); err != nil {
+		t.Fatal(err)
+	}
+	return slices.Compact(wanted), limit
+}
+
+func TestTargetHoldsAgainAfterTheRateRises(t *testing.T) {
+	longtest.Skip(t)
+	for _, c := range []struct {
+		rate   int
+		within time.Duration
+		most   uint32
+	}{{90, 3 * time.Second, 4}, {500, 10 * time.Second, 32}} {
+		synctest.Test(t, func(t *testing.T) {
+			change := time.Now().Add(5 * time.Second)
+			to := &ageSink{from: change.Add(c.within)}
+			wanted, limit := scaled(t, &stamps{before: 30, after: c.rate, change: change}, &service{capacity: 100}, to)
+			t.Logf("%d records/s: slots %v, results up to %v old", c.rate, wanted, to.oldest)
+			if to.oldest == 0 || to.oldest > DefaultLatency {
+				t.Error("the target was missed")
+			}
+			if slices.Max(wanted) > c.most || limit != pb.StreamLimit_STREAM_LIMIT_SOURCE {
+				t.Errorf("the limit is %v; want the source, and at most %d slots", limit, c.most)
+			}
+		})
+	}
+}
+
+func TestAnOverloadedServiceGetsNoMoreCallers(t *testing.T) {
+	longtest.Skip(t)
+	synctest.Test(t, func(t *testing.T) {
+		wanted, limit := scaled(t, &stamps{after: 400}, &service{capacity: 4}, &ageSink{})
+		if want := []uint32{1, 2, 4, 8, 4}; !slices.Equal(wanted, want) || limit != pb.StreamLimit_STREAM_LIMIT_STEPS {
+			t.Errorf("the slots were %v and the limit %v, want %v and the steps", wanted, limit, want)
+		}
+	})
+}

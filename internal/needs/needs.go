@@ -104,7 +104,7 @@ func (s *Sum) add(steps []*pb.Step) {
 			s.Warm++
 		}
 		if stream := step.GetStream(); stream != nil {
-			s.add(slices.Concat(stream.GetRows(), stream.GetPartial(), stream.GetMerge()))
+			s.add(slices.Concat(stream.GetRows(), stream.GetDistinct().GetRows(), stream.GetPartial(), stream.GetMerge()))
 		}
 	}
 }

@@ -228,6 +228,9 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 		for _, s := range slices.Concat(p.Stream.GetRows(), p.Stream.GetPartial()) {
 			writeStep(to, what, s)
 		}
+		for _, s := range p.Stream.GetDistinct().GetRows() {
+			writeStep(to, "drops repeated rows, and then runs", s)
+		}
 		if combine := p.Stream.GetCombine(); combine != nil {
 			writeStep(to, "merges its state with", combine)
 		}

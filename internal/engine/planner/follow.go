@@ -164,6 +164,7 @@ func (b *builder) streamStage() *pb.StagePlan {
 			stage.Reason = "groups are emitted whenever they change"
 		}
 	}
+	b.divideAtDistinct(stage, step)
 	for _, s := range b.stages {
 		if s != first {
 			step.Merge = append(step.Merge, s.GetSteps()...)
@@ -182,6 +183,8 @@ type followed struct {
 	timed  int          // how many steps of the first stage make rows
 	kept   []*pb.Column // the columns of the stream's state
 	beside []*pb.Column // the virtual columns that the query reads
+
+	distinct *deduplicated // nil without a DISTINCT
 }
 
 // addEndless adds a query that groups the records of a stream.
@@ -214,13 +217,16 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 	}
 	b.groups = d.Groups
 	w := b.groups.Window
+	if err := b.checkAfterDistinct(w); err != nil {
+		return err
+	}
 	if w == nil {
 		return b.addState(d)
 	}
 	if w.Start == derive.SessionColumn && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
 		return processor.Fatal("sessions can still merge while they are open, and a stream retracts no rows: leave out --results changes")
 	}
-	b.addTime(w)
+	b.addGroupTime(w)
 	if err := b.addState(d); err != nil {
 		return err
 	}

@@ -66,6 +66,9 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return b.addWithin(ctx, s, d)
 	}
 	if b.spec.GetFollow() != nil && d.Kind != derive.Direct {
+		if added, err := b.addDistinct(ctx, s, d); added || err != nil {
+			return err
+		}
 		return b.addEndless(ctx, s, d)
 	}
 	b.last.merges = d.Kind == derive.PartialMerge

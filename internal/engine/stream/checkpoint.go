@@ -84,7 +84,7 @@ func (k *keeper) adopt(ctx context.Context, data []byte) error {
 }
 
 // checkpoint is a line of JSON with the progress, followed by the snapshots of the tables, and by the
-// state as an Arrow stream.
+// state (see kept.freeze).
 type checkpoint struct {
 	head *progress
 	rest *bufio.Reader
@@ -129,6 +129,11 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	}
 	if err := k.tables.load(from.head.Tables, from.rest); err != nil {
 		return fmt.Errorf("read a checkpoint: %w", err)
+	}
+	if k.kept.seen != nil {
+		if err := k.kept.seen.Load(from.rest); err != nil {
+			return fmt.Errorf("read a checkpoint: %w", err)
+		}
 	}
 	for batch, err := range format.ArrowRecords(from.rest) {
 		if err != nil {
@@ -187,7 +192,7 @@ func (k *keeper) savesCheaply() bool {
 	for _, s := range k.tables.snapshots {
 		tables += s.Bytes
 	}
-	return k.kept.rows <= smallState && tables <= smallTables
+	return k.kept.size() <= smallState && tables <= smallTables
 }
 
 // worthSaving reports whether the lease ends early, to keep a replay short.
@@ -206,6 +211,15 @@ func (k *keeper) forgetEnds(now time.Time) {
 
 // save writes a checkpoint for the next lease.
 func (k *keeper) save(ctx context.Context, to io.Writer) error {
+	write, err := k.beginSave(ctx, to)
+	if err != nil {
+		return err
+	}
+	return write(to)
+}
+
+// beginSave writes a checkpoint up to the state, and returns that.
+func (k *keeper) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
 	err := k.flush(ctx)
 	if k.webhook != nil && err == nil {
 		k.Sink, err = k.webhook.Remember()
@@ -214,28 +228,24 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 		k.PendingRows, err = k.kept.pendingRows(ctx)
 	}
 	if err != nil {
-		return err
+		return nil, err
 	}
 	k.forgetDeleted(time.Now())
 	k.Name, k.Clock, k.Missing, k.Fingerprints = rand.Text(), k.clock, k.missing, k.buffer.Fingerprints()
 	k.Tables = k.tables.snapshots
 	line, err := json.Marshal(&k.progress)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if _, err := to.Write(append(line, '\n')); err != nil {
-		return err
+		return nil, err
 	}
 	k.forgetEnds(time.Now())
 	if k.kept == nil {
-		return nil
+		return func(io.Writer) error { return nil }, nil
 	}
 	if err := k.tables.save(to); err != nil {
-		return err
+		return nil, err
 	}
-	write, err := k.kept.freeze(ctx)
-	if err != nil {
-		return err
-	}
-	return write(to)
+	return k.kept.freeze(ctx)
 }

@@ -337,13 +337,17 @@ func (e *execution) setLate(of *sources.Piece, row arrow.RecordBatch, start cloc
 	n := int(row.NumCols()) - 2
 	record := array.NewRecordBatch(arrow.NewSchema(row.Schema().Fields()[:n], nil), row.Columns()[:n], 1)
 	defer record.Release()
+	text := format.RowText(record, 0)
+	if e.plan.GetDistinct() != nil {
+		text = withoutKeys(record)
+	}
 	why := fmt.Sprintf("too late: its window began at %s, and has ended", time.UnixMicro(int64(start)).UTC().Format(time.DateTime))
-	return e.a.Skip(format.NewBadRecord(of.Name, of.From, format.RowText(record, 0), why))
+	return e.a.Skip(format.NewBadRecord(of.Name, of.From, text, why))
 }
 
 // keep adds an epoch's rows to the state, and makes the results of the groups that are due.
 func (l *lease) keep(rows []arrow.RecordBatch) error {
-	if err := l.kept.add(l.ctx, rows); err != nil {
+	if err := l.admit(rows); err != nil {
 		return err
 	}
 	if err := l.kept.settle(l.ctx); err != nil {

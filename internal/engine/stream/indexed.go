@@ -18,8 +18,8 @@ import (
 // state moves from the table into keyed.Groups. If it outgrows its memory, it moves back, because the table
 // can spill to disk.
 
-// indexRows is the number of rows from which a scan costs more than lookups do.
-var indexRows int64 = 100_000
+// largeRows is the number of rows from which a state is slow to scan and to write.
+var largeRows int64 = 100_000
 
 // looksUp reports whether each epoch looks up the partials of some keys.
 func (k *keeper) looksUp() bool {
@@ -58,7 +58,7 @@ func (k *kept) fits() bool {
 
 // index moves the table's rows into groups, if they are many more than an epoch adds. It does so at most once.
 func (k *kept) index(ctx context.Context, added int64) error {
-	if !k.mayIndex || k.pending || k.rows < indexRows+8*added {
+	if !k.mayIndex || k.pending || k.rows < largeRows+8*added {
 		return nil
 	}
 	k.mayIndex = false

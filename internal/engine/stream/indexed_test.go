@@ -18,11 +18,11 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// IndexAlways indexes states of any size, for a test that doesn't run in parallel.
-func IndexAlways(t testing.TB) {
-	before := indexRows
-	indexRows = math.MinInt64
-	t.Cleanup(func() { indexRows = before })
+// AlwaysLarge treats states of any size as large, for a test that doesn't run in parallel.
+func AlwaysLarge(t testing.TB) {
+	before := largeRows
+	largeRows = math.MinInt64
+	t.Cleanup(func() { largeRows = before })
 }
 
 // sums is the state of a running sum n, by a window w and a key k.
@@ -97,7 +97,7 @@ func (s sums) restored(indexed bool) sums {
 
 // A state that is indexed, restored and short of memory has the groups of a plain table.
 func TestIndexedGroupsEqualTheTable(t *testing.T) {
-	IndexAlways(t)
+	AlwaysLarge(t)
 	keys := [][2]string{
 		{"STRUCT(a BOOLEAN, b VARCHAR[])", "{a: nullif(i % 3, 2) = 0, b: [repeat('x', i), NULL, ''][:i % 4]}"},
 		{"DOUBLE", "(['0', '-0', 'nan', '-nan', '1.5'][i % 5 + 1])::DOUBLE"},
@@ -134,7 +134,7 @@ func TestIndexedGroupsEqualTheTable(t *testing.T) {
 
 // filled returns a state with some keys.
 func filled(t testing.TB, keys int, indexed bool) sums {
-	IndexAlways(t)
+	AlwaysLarge(t)
 	s := newSums(t, "VARCHAR", indexed)
 	for from := 0; from < keys; from += 100_000 {
 		s.change("SELECT 0 AS w, 'user-' || range AS k, 1 AS n FROM range(%d, %d)", from, from+100_000)

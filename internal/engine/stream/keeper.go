@@ -54,6 +54,9 @@ type keeper struct {
 
 	recent recent
 
+	distinct  []chain.Link // the steps after a DISTINCT
+	postponed *postponed   // by the last lease; may be nil
+
 	marks   markEncoder
 	moved   sources.Positions // of the fragments that were read since the last end
 	missing map[string]int64  // see progress.Missing
@@ -128,7 +131,7 @@ func (k *keeper) close() error {
 		<-k.done
 	}
 	k.crew.close()
-	errs := []error{k.stateless.close(), chain.Close(k.merge)}
+	errs := []error{k.stateless.close(), chain.Close(k.distinct), chain.Close(k.merge)}
 	k.waiting.Release()
 	if k.kept != nil {
 		errs = append(errs, k.kept.close())
@@ -151,6 +154,7 @@ type lease struct {
 	work    time.Duration     // of the steps, for these slices
 	dropped int64             // late records
 	results streaming.Results // not yet committed
+	saving  bool              // its checkpoint is being written
 }
 
 // newLease returns a lease that ends soon after it has set a record aside, unless that would make
@@ -174,7 +178,9 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 // run works until the next checkpoint is due, and writes that.
 func (l *lease) run(out io.Writer) (ended bool, err error) {
 	defer l.results.Release()
-	err = l.catchUp()
+	if err = l.reportPostponed(); err == nil {
+		err = l.catchUp()
+	}
 	if err == nil && l.ahead == nil && !l.prepares() {
 		if err = l.takeOver(); err == nil && !l.tables.unsaved {
 			ended, err = l.follow()
@@ -182,6 +188,9 @@ func (l *lease) run(out io.Writer) (ended bool, err error) {
 	}
 	if err != nil {
 		return false, err
+	}
+	if !ended && l.holdsResultsUp() {
+		return false, l.saveWhileFollowing(out)
 	}
 	err = l.save(l.ctx, out)
 	if files, is := l.sink.(*streaming.Files); is {

@@ -102,7 +102,7 @@ func (l *lease) replayEpoch() error {
 	if err != nil {
 		return err
 	}
-	if err := l.kept.add(l.ctx, e.made.Records); err != nil {
+	if err := l.admit(e.made.Records); err != nil {
 		return err
 	}
 	if l.count(e); last == nil || !last.Close {

@@ -1,12 +1,16 @@
 package stream
 
 import (
+	"cmp"
 	"context"
 	"io"
+	"sync"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
 )
 
@@ -59,4 +63,93 @@ func writeRows(to io.Writer, parts []processor.Records) error {
 		}
 	}
 	return w.Close()
+}
+
+// size counts the rows and keys of a state, which may be nil.
+func (k *kept) size() int64 {
+	switch {
+	case k == nil:
+		return 0
+	case k.seen == nil:
+		return k.rows
+	}
+	return k.rows + k.seen.Size().Rows
+}
+
+// holdsResultsUp reports whether a checkpoint would delay results that need not wait for it.
+func (l *lease) holdsResultsUp() bool {
+	live := l.ahead == nil && !l.prepares() && !l.defers()
+	mustWait := l.gathers() || l.tables.unsaved
+	return live && !mustWait && l.kept.size() >= largeRows
+}
+
+// saveWhileFollowing writes a checkpoint, and goes on with later records meanwhile. A new keeper replays these
+// records, as it does all between a checkpoint and the sink's mark.
+func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
+	write, err := l.beginSave(l.ctx, to)
+	if err != nil {
+		return err
+	}
+	written := make(chan error, 1)
+	go func() {
+		written <- chain.Caught(func() error { return write(to) })
+		l.crew.post(func() {}) // ends the wait
+	}()
+	defer func() { err = cmp.Or(err, <-written) }()
+	l.saving = true
+	l.postponeReports()
+	for {
+		if err := l.advance(); err != nil || len(written) > 0 {
+			return err
+		}
+		size, _, ended, failure := l.buffer.Waiting()
+		switch empty := l.crew.queue.Len() == 0 && size == 0; {
+		case failure != nil, l.halted(), empty && ended: // the next lease handles it
+			return nil
+		case empty:
+			if err := l.idle(); err != nil {
+				return err
+			}
+		}
+		now := time.Now()
+		if err := l.wait(now, l.feed(now), l.epochDue()); err != nil {
+			return err
+		}
+	}
+}
+
+// postponed are the counts and bad records of the input after a lease's checkpoint. The keeper's next lease
+// reports them. If a new keeper follows, its replay does.
+type postponed struct {
+	lock           sync.Mutex
+	records, bytes int64
+	answer         answer
+}
+
+func (l *lease) postponeReports() {
+	p := &postponed{answer: answer{counters: map[string]int64{}}}
+	l.postponed, l.a = p, new(*l.a)
+	l.a.Read = func(records, bytes int64) { p.records, p.bytes = p.records+records, p.bytes+bytes } // no step calls it
+	l.a.Count = func(name string, delta int64) {
+		p.lock.Lock()
+		defer p.lock.Unlock()
+		p.answer.counters[name] += delta
+	}
+	if l.a.MaySkip {
+		l.a.Skip = func(bad *processor.BadRecord) error {
+			p.lock.Lock()
+			defer p.lock.Unlock()
+			p.answer.bad = append(p.answer.bad, bad)
+			return nil
+		}
+	}
+}
+
+func (l *lease) reportPostponed() error {
+	p := l.postponed
+	if l.postponed = nil; p == nil {
+		return nil
+	}
+	l.a.Read(p.records, p.bytes)
+	return l.account(&p.answer)
 }

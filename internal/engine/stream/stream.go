@@ -31,7 +31,7 @@ const (
 )
 
 // Instances is how many instances of the SQL engine a stream's steps share.
-const Instances = 4
+const Instances = 8
 
 const (
 	// checkpointEvery is the default length of a lease.
@@ -213,6 +213,9 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	k.tables.deps = s.deps
 	makeStep := s.stepMaker(k.tables)
 	if err = k.open(makeStep); err != nil {
+		return nil, err
+	}
+	if k.distinct, err = chain.New(s.plan.GetDistinct().GetRows(), makeStep); err != nil {
 		return nil, err
 	}
 	if k.merge, err = chain.New(s.plan.GetMerge(), makeStep); err != nil {

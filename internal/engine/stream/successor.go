@@ -22,6 +22,7 @@ func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
 func stateDigest(plan *pb.StreamStep) string {
 	return digest(&pb.StreamStep{
 		Rows: plan.GetRows(), Partial: plan.GetPartial(), Combine: plan.GetCombine(), Kept: plan.GetKept(), Keys: plan.GetKeys(), Window: plan.GetWindow(),
+		Distinct: plan.GetDistinct(),
 	})
 }
 
@@ -89,7 +90,7 @@ func (l *lease) takeOver() error {
 	l.Spec = l.specDigest()
 	if !l.Alone && l.job.GetWriter() != "" {
 		l.Alone = true
-		if l.plan.GetChanges() && l.Spec != before {
+		if l.plan.GetChanges() && l.hasGroups() && l.Spec != before {
 			if err := l.kept.touchAll(l.ctx); err != nil {
 				return err
 			}

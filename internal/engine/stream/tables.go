@@ -240,6 +240,9 @@ func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
 // them once no slice runs, and the lease must then end. Gathered results delay that until the next lease,
 // since a checkpoint makes them a file.
 func (l *lease) tablesReady(now time.Time) bool {
+	if l.saving { // a change needs a checkpoint of its own
+		return true
+	}
 	ts := l.tables
 	if ts.unused {
 		ts.unused, ts.notBefore = false, now.Add(tablesPause)

@@ -1,0 +1,97 @@
+package planner
+
+import (
+	"context"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// A stream's DISTINCT divides the steps of the first stage. The steps before it give each row its key and its
+// time, on any slot. The keeper drops the repeated rows, and runs the other steps. Late rows are dropped first,
+// so that the keeper can forget the keys of closed windows.
+
+// deduplicated is a builder's state for a stream's DISTINCT.
+type deduplicated struct {
+	*derive.Distinct
+	keyed  int // how many steps make the rows with their keys
+	before int // how many steps run before the keeper drops rows
+}
+
+// keyColumns returns the columns of the key and of its window.
+func (d *deduplicated) keyColumns() []*pb.Column { return d.Columns[len(d.Columns)-2:] }
+
+// addDistinct adds a stream's query if it is a DISTINCT over records.
+func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Derivation) (added bool, _ error) {
+	if b.isOneBatch() {
+		return false, nil
+	}
+	distinct, err := d.Distinct(ctx, b.queries)
+	if err != nil || distinct == nil {
+		return false, b.queryError(s, err)
+	} else if b.distinct != nil {
+		return false, processor.Fatal("stage %s: a stream can have only one DISTINCT: move this one to a second job", b.name)
+	}
+	b.unite()
+	stage := b.addSQL(&pb.SqlStep{Query: distinct.Keyed, Columns: d.BatchColumns, Result: distinct.Columns}, records(distinct.Columns))
+	b.distinct = &deduplicated{Distinct: distinct, keyed: len(stage.GetSteps())}
+	if w := distinct.Window; w != nil {
+		added := distinct.Columns[len(d.ResultColumns):]
+		b.addTime(&derive.Window{
+			Time: duckdb.NameList(added[:1]), In: duckdb.NameList(added[2:]), Of: w.Of, ReadsClock: w.ReadsClock,
+			Start: "CAST(NULL AS BIGINT)", // the totals of a later stage stay open
+		})
+	} else {
+		b.plan.Notes = append(b.plan.Notes, "DISTINCT remembers every key, in about 40 bytes each: "+
+			"to forget old keys, add a window, as in DISTINCT ON (id, date_trunc('hour', ts))")
+	}
+	b.distinct.before = len(stage.GetSteps())
+	return true, b.answer(distinct.Restore, distinct.Columns, d, "")
+}
+
+// checkAfterDistinct refuses groups that can't follow the stream's DISTINCT. Their window may be nil.
+func (b *builder) checkAfterDistinct(w *derive.Window) error {
+	if b.distinct == nil {
+		return nil
+	}
+	switch own := b.distinct.Window; {
+	case w == nil && own != nil && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_FINAL:
+		return processor.Fatal("stage %s: after a DISTINCT with a window, group by the same window, or leave out --results final", b.name)
+	case w == nil:
+	case len(b.open().GetSteps()) > b.distinct.before+1:
+		return processor.Fatal("stage %s: in a stream, a query with a window must directly follow the DISTINCT: move the stages between them before it", b.name)
+	case own != nil && (own.Of != w.Of || own.In != w.In):
+		return processor.Fatal("stage %s: a stream has only one window: write the same one in the DISTINCT, or none", b.name)
+	}
+	return nil
+}
+
+// addGroupTime adds the time of a query's groups. After a DISTINCT, that step replaces those that follow the keys.
+func (b *builder) addGroupTime(w *derive.Window) {
+	if b.distinct == nil {
+		b.addTime(w)
+		return
+	}
+	stage, columns := b.open(), b.flow.columns
+	stage.Steps, b.flow.columns = stage.GetSteps()[:b.distinct.keyed], slices.Concat(columns, b.distinct.keyColumns())
+	b.addTime(w)
+	b.distinct.before, b.flow.columns = len(stage.GetSteps()), columns
+}
+
+// divideAtDistinct gives the steps after the stream's DISTINCT to the keeper.
+func (b *builder) divideAtDistinct(stage *pb.StagePlan, step *pb.StreamStep) {
+	if b.distinct == nil {
+		return
+	}
+	steps := slices.Concat(step.GetRows(), step.GetPartial())
+	step.Rows, step.Distinct, step.Partial = steps[:b.distinct.before], &pb.Distinct{Rows: steps[b.distinct.before:]}, nil
+	if b.groups == nil {
+		step.Kept, step.Window, step.Changes = b.distinct.keyColumns(), b.window, true
+		stage.Reason = "the first row of each key is emitted as it comes"
+	} else if b.groups.Window == nil && b.window != nil {
+		step.Changes, stage.Reason = true, "groups are emitted whenever they change"
+	}
+}

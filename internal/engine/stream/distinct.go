@@ -1,0 +1,164 @@
+package stream
+
+import (
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/stream/keyed"
+)
+
+// hasGroups reports whether the state has groups, and not only the keys of a DISTINCT.
+func (k *keeper) hasGroups() bool { return len(k.plan.GetMerge()) > 0 }
+
+// admit adds the rows of an epoch to the state. With a DISTINCT, only the first row of each key counts. If no
+// groups follow, that row becomes a result, except in a replay.
+func (l *lease) admit(rows []arrow.RecordBatch) error {
+	if l.kept.seen == nil {
+		return l.kept.add(l.ctx, rows)
+	}
+	var made streaming.Results
+	defer made.Release()
+	first, err := l.firstRows(rows)
+	defer first.Release()
+	switch {
+	case err != nil || first.Empty():
+		return err
+	case l.hasGroups():
+		if err := l.afterDistinct(first.Records, &made); err != nil {
+			return err
+		}
+		if hops(l.plan) {
+			made.Records = openHops(made.Records, max(l.Ended, l.Since))
+		}
+		return l.kept.add(l.ctx, made.Records)
+	case l.ahead != nil:
+		return nil
+	}
+	return l.afterDistinct(first.Records, &l.results)
+}
+
+// firstRows returns the rows whose keys are new, and remembers these keys.
+func (k *keeper) firstRows(batches []arrow.RecordBatch) (first streaming.Results, _ error) {
+	k.kept.seen.Drop(int64(k.Ended)) // later rows of closed windows are late
+	for _, batch := range batches {
+		keys, starts := k.keyColumns(batch)
+		if keys == nil || starts == nil {
+			return first, processor.Fatal("the rows of a DISTINCT have no key: %v", batch.Schema())
+		}
+		var runs [][2]int64
+		for i := range batch.NumRows() {
+			start := int64(keyed.Forever)
+			if starts.IsValid(int(i)) {
+				start = starts.Value(int(i))
+			}
+			if !k.kept.seen.Add(start, keys.Value(int(i))) {
+				continue
+			}
+			if len(runs) == 0 || runs[len(runs)-1][1] < i {
+				runs = append(runs, [2]int64{i, i})
+			}
+			runs[len(runs)-1][1]++
+		}
+		if len(runs) == 0 {
+			continue
+		}
+		picked, err := pickRows(batch, runs)
+		if err != nil {
+			return first, err
+		}
+		first.Records = append(first.Records, picked)
+	}
+	if !k.kept.fits() && k.kept.groups == nil { // groups make room at their next change
+		return first, processor.Fatal("the %d keys of DISTINCT don't fit into memory: add a window or shorten it, "+
+			"as in DISTINCT ON (id, date_trunc('hour', ts)), or raise --max-memory", k.kept.seen.Size().Rows)
+	}
+	return first, nil
+}
+
+// keyColumns returns the keys of a DISTINCT and the starts of their windows; nil if the batch lacks them.
+func (k *keeper) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts *array.Int64) {
+	at := int(batch.NumCols()) - 2
+	if k.plan.GetWindow() != nil {
+		at -= 2
+	}
+	if at >= 0 {
+		keys, _ = batch.Column(at).(*array.Binary)
+		starts, _ = batch.Column(at + 1).(*array.Int64)
+	}
+	return keys, starts
+}
+
+// pickRows returns some half-open ranges of rows as one batch, which the caller releases.
+func pickRows(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatch, error) {
+	if len(runs) == 1 {
+		return batch.NewSlice(runs[0][0], runs[0][1]), nil
+	}
+	columns, parts := make([]arrow.Array, batch.NumCols()), make([]arrow.Array, len(runs))
+	for c, column := range batch.Columns() {
+		for i, run := range runs {
+			parts[i] = array.NewSlice(column, run[0], run[1])
+		}
+		joined, err := array.Concatenate(parts, memory.DefaultAllocator)
+		for _, part := range parts {
+			part.Release()
+		}
+		if err != nil {
+			return nil, err
+		}
+		defer joined.Release()
+		columns[c] = joined
+	}
+	return array.NewRecordBatch(batch.Schema(), columns, int64(columns[0].Len())), nil
+}
+
+// afterDistinct runs the steps that follow a DISTINCT. It finds a row that breaks them by bisection, and sets
+// it aside.
+func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *streaming.Results) error {
+	if len(l.distinct) == 0 {
+		for _, batch := range rows {
+			batch.Retain()
+		}
+		to.Records = append(to.Records, rows...)
+		return nil
+	}
+	var made streaming.Results
+	defer made.Release()
+	err := l.through(l.ctx, l.a, l.distinct, records(rows), &made)
+	if err == nil {
+		to.Take(&made)
+		return nil
+	}
+	failure, isData := breaks(err, l.a.Number > 1)
+	if !isData || !l.a.MaySkip || l.ctx.Err() != nil {
+		return err
+	}
+	if n := rows[0].NumRows(); len(rows) == 1 && n == 1 {
+		reason, _, _ := strings.Cut(failure.Error(), "\n") // without the query's text
+		return l.a.Skip(format.NewBadRecord("", -1, withoutKeys(rows[0]), reason))
+	} else if len(rows) == 1 {
+		rows = []arrow.RecordBatch{rows[0].NewSlice(0, n/2), rows[0].NewSlice(n/2, n)}
+		defer rows[0].Release()
+		defer rows[1].Release()
+	}
+	if err := l.afterDistinct(rows[:len(rows)/2], to); err != nil {
+		return err
+	}
+	return l.afterDistinct(rows[len(rows)/2:], to)
+}
+
+// withoutKeys returns the text of a batch's first row, up to the columns that a DISTINCT has added.
+func withoutKeys(row arrow.RecordBatch) []byte {
+	n := 0
+	for n < int(row.NumCols()) && !strings.HasPrefix(row.ColumnName(n), "__key") {
+		n++
+	}
+	own := array.NewRecordBatch(arrow.NewSchema(row.Schema().Fields()[:n], nil), row.Columns()[:n], 1)
+	defer own.Release()
+	return format.RowText(own, 0)
+}

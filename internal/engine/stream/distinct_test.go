@@ -1,0 +1,62 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// Whatever the cut and the faults, each key passes once, also on its way into groups.
+func TestDistinct(t *testing.T) {
+	stream.AlwaysLarge(t)
+	const bucket = "time_bucket(INTERVAL '10 s', ts)"
+	text := func(at int) string { return time.Unix(int64(at), 0).UTC().Format(time.DateTime) }
+	bySecond := func(r record) row { return row{T: text(r.at), Key: r.key} }
+	byWindow := func(r record) row { return row{T: text(r.at / 10 * 10), Key: r.key} }
+	byKey := func(r record) row { return row{Key: r.key} }
+	cases := []struct {
+		query      string
+		key, group func(record) row
+		changes    bool
+	}{
+		{"SELECT DISTINCT " + bucket + " AS t, key, 1 AS n FROM input", byWindow, byWindow, false},
+		{"SELECT DISTINCT ts AS t, key, 1 AS n FROM input", bySecond, bySecond, false},
+		{"SELECT DISTINCT ON (upper(key)) * FROM input; SELECT key, 1 AS n FROM input", byKey, byKey, false},
+		{"SELECT DISTINCT ON (t, 2) " + bucket + " AS t, key, 1 AS n FROM input", byWindow, byWindow, false},
+		{"SELECT DISTINCT * FROM input; SELECT " + bucket + " AS t, key, count(*) AS n FROM input GROUP BY ALL", bySecond, byWindow, false},
+		{"SELECT DISTINCT ON (ts, key, " + bucket + ") * FROM input; SELECT " + bucket + " AS t, key, len(list(key)) AS n FROM input GROUP BY ALL", bySecond, byWindow, false},
+		{"SELECT DISTINCT ON (key, " + bucket + ") key FROM input; SELECT key, count(*) AS n FROM input GROUP BY key", byWindow, byKey, true},
+	}
+	for seed, c := range cases[:longtest.Size(1, len(cases))] {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			r := rand.New(rand.NewPCG(uint64(seed), 11))
+			from, to := &turns{log: random(r, 0), ends: true}, &table{random: r, fails: 0.3}
+			play(t, c.query, &pb.Follow{Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}, from, from.log, to)
+			seen, want, got := map[row]bool{}, map[row]int{}, map[row]int{}
+			for _, records := range from.fragments {
+				for _, r := range records {
+					if !seen[c.key(r)] {
+						seen[c.key(r)] = true
+						want[c.group(r)]++
+					}
+				}
+			}
+			for _, written := range to.rows {
+				got[row{T: written.T, Key: written.Key}] = written.N
+			}
+			if !maps.Equal(got, want) || !c.changes && len(to.rows) != len(want) {
+				t.Errorf("%s: got %v, want %v", c.query, to.rows, want)
+			}
+		})
+	}
+}

@@ -1,0 +1,67 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// slowStore stalls for 3 s after a checkpoint's head.
+type slowStore struct {
+	bytesOf
+	writes int
+}
+
+func (s *slowStore) Write(p []byte) (int, error) {
+	if s.writes++; s.writes == 2 {
+		<-time.After(3 * time.Second)
+	}
+	return s.bytesOf.Write(p)
+}
+
+// A record comes each second. Those that come during a checkpoint are written at once, and counted once,
+// whether the same keeper goes on or a new one.
+func TestResultsGoOnDuringACheckpoint(t *testing.T) {
+	stream.AlwaysLarge(t)
+	for _, replaced := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			line := record{1_500_000_000, "a"}.line()
+			from := &script{log{sample: []byte(line)}, slices.Repeat([]map[string]string{{"f": line}}, 7)}
+			to := &table{random: rand.New(rand.NewPCG(1, 1))}
+			step := following(t, &pb.JobContext{JobId: "job"}, "SELECT key, count(*) AS n FROM input GROUP BY key", &pb.Follow{}, from, stream.Deps{
+				Every:  2500 * time.Millisecond,
+				Source: func() (sources.Source, error) { return from, nil },
+				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
+			})()
+			defer step.Close()
+			a, first, read, ended := attempt(0, 1), &slowStore{}, int64(0), false
+			a.Read, a.Last = func(records, _ int64) { read += records }, func() { ended = true }
+			if err := step.Run(t.Context(), a, checkpointOf(nil), first); err != nil || len(to.rows) != 5 || read != 2 {
+				t.Fatalf("the first lease wrote %v and counted %d records, want 5 rows and 2: %v", to.rows, read, err)
+			}
+			if replaced {
+				step.Close()
+			}
+			for checkpoint := first.Bytes(); !ended; {
+				out := &bytesOf{}
+				a.Position++
+				if err := step.Run(t.Context(), a, checkpointOf(checkpoint), out); err != nil {
+					t.Fatal(err)
+				}
+				checkpoint = out.Bytes()
+			}
+			if len(to.rows) != 7 || to.rows[6].N != 7 || read != 7 {
+				t.Errorf("replaced %t: wrote %v and counted %d records, want 7", replaced, to.rows, read)
+			}
+		})
+	}
+}

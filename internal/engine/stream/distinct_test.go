@@ -18,6 +18,7 @@ import (
 
 // Whatever the cut and the faults, each key passes once, also on its way into groups.
 func TestDistinct(t *testing.T) {
+	longtest.Skip(t)
 	stream.AlwaysLarge(t)
 	const bucket = "time_bucket(INTERVAL '10 s', ts)"
 	text := func(at int) string { return time.Unix(int64(at), 0).UTC().Format(time.DateTime) }
@@ -37,7 +38,7 @@ func TestDistinct(t *testing.T) {
 		{"SELECT DISTINCT ON (ts, key, " + bucket + ") * FROM input; SELECT " + bucket + " AS t, key, len(list(key)) AS n FROM input GROUP BY ALL", bySecond, byWindow, false},
 		{"SELECT DISTINCT ON (key, " + bucket + ") key FROM input; SELECT key, count(*) AS n FROM input GROUP BY key", byWindow, byKey, true},
 	}
-	for seed, c := range cases[:longtest.Size(1, len(cases))] {
+	for seed, c := range cases {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(uint64(seed), 11))
 			from, to := &turns{log: random(r, 0), ends: true}, &table{random: r, fails: 0.3}

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // slowStore stalls for 3 s after a checkpoint's head.
@@ -31,6 +32,7 @@ func (s *slowStore) Write(p []byte) (int, error) {
 // A record comes each second. Those that come during a checkpoint are written at once, and counted once,
 // whether the same keeper goes on or a new one.
 func TestResultsGoOnDuringACheckpoint(t *testing.T) {
+	longtest.Skip(t)
 	stream.AlwaysLarge(t)
 	for _, replaced := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {

@@ -32,7 +32,7 @@ func TestDistinct(t *testing.T) {
 	}{
 		{"SELECT DISTINCT " + bucket + " AS t, key, 1 AS n FROM input", byWindow, byWindow, false},
 		{"SELECT DISTINCT ts AS t, key, 1 AS n FROM input", bySecond, bySecond, false},
-		{"SELECT DISTINCT ON (upper(key)) * FROM input; SELECT key, 1 AS n FROM input", byKey, byKey, false},
+		{"SELECT DISTINCT ON (ascii(key)) * FROM input; SELECT key, 1 AS n FROM input", byKey, byKey, false},
 		{"SELECT DISTINCT ON (t, 2) " + bucket + " AS t, key, 1 AS n FROM input", byWindow, byWindow, false},
 		{"SELECT DISTINCT * FROM input; SELECT " + bucket + " AS t, key, count(*) AS n FROM input GROUP BY ALL", bySecond, byWindow, false},
 		{"SELECT DISTINCT ON (ts, key, " + bucket + ") * FROM input; SELECT " + bucket + " AS t, key, len(list(key)) AS n FROM input GROUP BY ALL", bySecond, byWindow, false},

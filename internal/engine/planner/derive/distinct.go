@@ -125,7 +125,7 @@ func (out *Distinct) write(rows string, result []*pb.Column, keys distinctKeys) 
 	for i := range names {
 		names[i] = rowName(i, n)
 	}
-	var terms []string
+	terms := []string{"'', 'ASC NULLS LAST'"} // without a text, a short sort key is a BIGINT
 	for _, at := range keys.columns {
 		terms = append(terms, names[at]+", 'ASC NULLS LAST'")
 	}

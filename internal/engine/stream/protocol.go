@@ -85,7 +85,7 @@ func pieceFields(c *peer.Codec, p *sources.Piece) {
 		peer.Int(c, &end.Bytes)
 		peer.Int(c, &end.Position)
 		peer.Bytes(c, &end.Envelope)
-		if left -= end.Bytes; end.Bytes < 0 || left < 0 {
+		if left -= end.Bytes; end.Bytes < 1 || left < 0 {
 			c.Check(peer.ErrMalformed)
 		}
 	})

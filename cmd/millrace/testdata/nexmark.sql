@@ -64,7 +64,8 @@ FROM bid ASOF JOIN firsts ON bid.bidder = firsts.bidder AND ts >= start GROUP BY
 
 -- q12: totals 1
 -- The window is long, so that both jobs run in the same one.
-SELECT bidder, time_bucket(INTERVAL '1000 years', now()) AS start, count(*) AS bids FROM bid GROUP BY bidder, start
+SELECT bidder, time_bucket(INTERVAL '1000 years', arrived) AS start, count(*) AS bids
+FROM (SELECT bidder, uuid_extract_timestamp(uuidv7()) AS arrived FROM bid) GROUP BY bidder, start
 
 -- q13: rows
 SELECT bid.*, label FROM bid JOIN 'labels.csv' ON auction % 3 = number

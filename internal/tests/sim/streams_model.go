@@ -117,10 +117,18 @@ func (b *checker) mustKeepSlot(l *leader, j *state.Job, x why.Lease) bool {
 	}
 	k, _ := l.ledger.Worker(x.Worker, 0)
 	available := k.Ready() && k.Credit > 0 && k.Until == 0
-	goesFirst := func(other *state.Job) bool {
-		s := other.Settings
-		return s.Priority > j.Settings.Priority || s.User != j.Settings.User || plan.JobID(s.Replaces) == j.ID
+	shared, others := b.w.params.ledger.Quotas != nil, 0 // others counts the user's further leases
+	for _, other := range l.ledger.State().Jobs {
+		switch s := other.Settings; {
+		case other.Phase.Over():
+		case s.Priority > j.Settings.Priority || plan.JobID(s.Replaces) == j.ID:
+			return false
+		case s.User != j.Settings.User:
+			shared = true
+		default:
+			others += len(l.ledger.Leases(other.ID, math.MaxInt, 0))
+		}
 	}
-	contested := b.w.params.ledger.Quotas != nil || slices.ContainsFunc(l.ledger.State().Jobs, goesFirst)
-	return j.Stages[1].Front == x.Range.To && available && !contested
+	mayBeOverShare := shared && others > 0
+	return j.Stages[1].Front == x.Range.To && available && !mayBeOverShare
 }

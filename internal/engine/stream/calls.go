@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
 // maxLanes limits the calls that share a process.
@@ -30,6 +31,16 @@ func lanes(plan *pb.StreamStep, job *pb.JobContext) int {
 		}
 	}
 	return n
+}
+
+// takeCalls takes about most bytes of records that came before a time. It rounds them up to whole calls of a
+// function with a size.
+func (k *keeper) takeCalls(most int64, before time.Time) []sources.Piece {
+	size := 0
+	for _, step := range k.plan.GetRows() {
+		size = max(size, int(step.GetPython().GetOptions().GetSize()))
+	}
+	return k.buffer.Fill(k.buffer.Take(most, before, nil), size, before)
 }
 
 func callsUsersCode(step *pb.Step) bool {

@@ -50,7 +50,7 @@ func (l *lease) feed(now time.Time) time.Time {
 		if !due.Equal(now) {
 			return due
 		}
-		if !l.tablesReady(now) || !l.cut(l.buffer.Take(most, now.Add(-l.delay), nil), now) {
+		if !l.tablesReady(now) || !l.cut(l.takeCalls(most, now.Add(-l.delay)), now) {
 			break
 		}
 	}

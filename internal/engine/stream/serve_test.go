@@ -2,6 +2,7 @@ package stream
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,11 +38,11 @@ type rig struct {
 	wrap      func(net.Conn) net.Conn     // an executor's connection; may be nil
 	draining  chan struct{}
 
-	calls                         [rigRecords]atomic.Int64
+	calls                 [rigRecords]atomic.Int64
 	made, leases, permits atomic.Int64
-	written                       string
-	bad                           []string
-	took                          time.Duration
+	written               string
+	bad                   []string
+	took                  time.Duration
 }
 
 const rigRecords = 200
@@ -138,7 +139,7 @@ func pythonStep(threads bool) *pb.Step {
 }
 
 func linesJob(spec *pb.JobSpec) *pb.JobContext {
-	return &pb.JobContext{JobId: "job", Spec: spec, Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}}
+	return &pb.JobContext{JobId: "job", Spec: cmp.Or(spec, &pb.JobSpec{}), Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}}
 }
 
 // follow runs the stream to its end, and renews the executors' leases.
@@ -246,6 +247,24 @@ func TestSharedCallsOverlapOnOneSlot(t *testing.T) {
 	r.mustWrite(t, numbersBelow(rigRecords))
 	if least := rigRecords * time.Second / 5; r.made.Load() != 1 || r.took < least || r.took > 2*least {
 		t.Errorf("%d steps took %v", r.made.Load(), r.took)
+	}
+}
+
+func TestSlicesHoldWholeCalls(t *testing.T) {
+	planned := pythonStep(false)
+	planned.GetPython().Options.Size = 32
+	k := newKeeper(&pb.StreamStep{Rows: []*pb.Step{planned}}, linesJob(nil))
+	r := &rig{}
+	if err := k.open(r.makeStep); err != nil {
+		t.Fatal(err)
+	}
+	defer k.close()
+	k.read(r)
+	<-k.done
+	for _, c := range []struct{ bytes, records int64 }{{1, 32}, {33 * 4, 64}, {100 * 4, rigRecords - 96}} {
+		if got := k.takeCalls(c.bytes, time.Now()); len(got) != 1 || got[0].To-got[0].From != 4*c.records {
+			t.Errorf("%+v: got %v", c, got)
+		}
 	}
 }
 

@@ -92,7 +92,11 @@ func (st *stateless) runSlice(ctx context.Context, a *processor.Attempt, s *slic
 		e.made.Release()
 	}
 	e.took = time.Since(began)
-	return e.answer, err
+	e.lock.Lock()
+	defer e.lock.Unlock()
+	got := *e.answer
+	e.counters = map[string]int64{} // a warm program may count at any time
+	return &got, err
 }
 
 // execution is one run of the steps over a slice, or over a part of it.
@@ -100,27 +104,27 @@ type execution struct {
 	*stateless
 	*slice
 	*answer
-	ctx context.Context
-	a   *processor.Attempt // reports to the answer
+	ctx  context.Context
+	a    *processor.Attempt // reports to the answer
+	lock sync.Mutex         // for those reports, because the steps of a chain run concurrently
 }
 
 func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *slice) *execution {
 	e := &execution{stateless: st, slice: s, answer: &answer{high: map[string]clock.Micros{}, counters: map[string]int64{}}, ctx: ctx, a: new(*a)}
-	var lock sync.Mutex // the steps of a chain run concurrently
 	e.a.MaySkip = s.maySkip
 	e.a.Read = func(records, bytes int64) {
-		lock.Lock()
-		defer lock.Unlock()
+		e.lock.Lock()
+		defer e.lock.Unlock()
 		e.records, e.bytes = e.records+records, e.bytes+bytes
 	}
 	e.a.Count = func(name string, delta int64) {
-		lock.Lock()
-		defer lock.Unlock()
+		e.lock.Lock()
+		defer e.lock.Unlock()
 		e.counters[name] += delta
 	}
 	e.a.Skip = func(bad *processor.BadRecord) error {
-		lock.Lock()
-		defer lock.Unlock()
+		e.lock.Lock()
+		defer e.lock.Unlock()
 		e.bad = append(e.bad, bad)
 		return nil
 	}

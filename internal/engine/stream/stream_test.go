@@ -289,6 +289,24 @@ func (l *log) counts() map[row]int {
 	return all
 }
 
+// missingIn returns how many records the counts of windows lack. No window may come twice.
+func (l *log) missingIn(t *testing.T, rows []row) int64 {
+	want, missing := l.counts(), 0
+	for _, got := range rows {
+		of := row{T: got.T, Key: got.Key}
+		n, known := want[of]
+		if !known || got.N > n {
+			t.Errorf("%+v was told, and there are %d, or it was told twice", got, n)
+		}
+		delete(want, of)
+		missing += n - got.N
+	}
+	for _, n := range want {
+		missing += n
+	}
+	return int64(missing)
+}
+
 // Whatever the cut, the interleaving and the faults, each window is told once, and has all of
 // its records, unless they were too late, which are counted.
 func TestWindows(t *testing.T) {
@@ -305,20 +323,8 @@ func TestWindows(t *testing.T) {
 			late := play(t, query, &pb.Follow{
 				Latency: durationpb.New(time.Millisecond), Late: durationpb.New(time.Duration(lateness) * time.Second), Idle: durationpb.New(time.Hour), KeepLate: true,
 			}, from, from, to)
-			want, missing := from.counts(), 0
-			for _, got := range to.rows {
-				of := row{T: got.T, Key: got.Key}
-				n, known := want[of]
-				if !known || got.N > n {
-					t.Errorf("%+v was told, and there are %d, or it was told twice", got, n)
-				}
-				delete(want, of)
-				missing += n - got.N
-			}
-			for _, n := range want {
-				missing += n
-			}
-			if int64(missing) != late || jitter <= lateness && late > 0 {
+			missing := from.missingIn(t, to.rows)
+			if missing != late || jitter <= lateness && late > 0 {
 				t.Errorf("%d records are missing, and %d were late, by up to %d s where %d are allowed", missing, late, jitter, lateness)
 			}
 		})

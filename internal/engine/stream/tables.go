@@ -254,7 +254,7 @@ func (l *lease) tablesReady(now time.Time) bool {
 		for key := range ts.readers {
 			ts.stale = ts.stale || ts.newVersion(l.ctx, key) != ""
 		}
-		ts.notBefore = now.Add(l.pace.Ceiling)
+		ts.notBefore = now.Add(min(l.pace.Ceiling, tablesPause))
 		return !ts.stale || !l.waiting.Empty() && now.Before(l.until)
 	}
 	if !l.waiting.Empty() {

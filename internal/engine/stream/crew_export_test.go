@@ -1,0 +1,88 @@
+package stream
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Fate says how long an executor holds a slice back, and whether it is then lost.
+type Fate func() (delay time.Duration, lost bool)
+
+// WithCrew adds a last step to a stream's rows, and one executor for each fate. They join once a checkpoint
+// exists. A lost executor joins again.
+func WithCrew(of processor.Step, last processor.Step, fates ...Fate) processor.Step {
+	s, _ := of.(*step)
+	s.plan = proto.CloneOf(s.plan)
+	s.plan.Rows = append(s.plan.Rows, &pb.Step{})
+	others := s.deps.Make
+	s.deps.Make = func(planned *pb.Step) (processor.Step, error) {
+		if planned.GetProcessor() == nil {
+			return last, nil
+		}
+		return others(planned)
+	}
+	return &crewed{step: s, fates: fates}
+}
+
+// Speculate sets the option in a stream's job.
+func Speculate(of processor.Step, on bool) {
+	s, _ := of.(*step)
+	s.job.Spec.Speculate = &on
+}
+
+type crewed struct {
+	*step
+	fates  []Fate
+	joined *keeper
+}
+
+func (c *crewed) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	if len(in.Parts) == 0 {
+		return c.step.Run(ctx, a, in, out)
+	}
+	file, err := in.Parts[0].Open(ctx)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	from, err := readCheckpoint(file)
+	if err != nil {
+		return err
+	}
+	k, err := c.resume(ctx, a, in)
+	if err != nil {
+		return err
+	}
+	if k != c.joined {
+		for _, fate := range c.fates {
+			k.crew.join(&fated{k, fate})
+		}
+	}
+	k.Name, c.joined = from.head.Name, k
+	c.put(k)
+	return c.step.Run(ctx, a, in, out)
+}
+
+type fated struct {
+	keeper *keeper
+	fate   Fate
+}
+
+func (f *fated) execute(ctx context.Context, s *slice) (*answer, error) {
+	delay, lost := f.fate()
+	select {
+	case <-time.After(delay):
+	case <-ctx.Done():
+		return nil, errLost
+	}
+	if lost {
+		f.keeper.crew.join(f)
+		return nil, errLost
+	}
+	return f.keeper.own.execute(ctx, s)
+}

@@ -139,7 +139,9 @@ func pythonStep(threads bool) *pb.Step {
 }
 
 func linesJob(spec *pb.JobSpec) *pb.JobContext {
-	return &pb.JobContext{JobId: "job", Spec: cmp.Or(spec, &pb.JobSpec{}), Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}}
+	spec = cmp.Or(spec, &pb.JobSpec{})
+	spec.Source, spec.Follow = &pb.Source{}, &pb.Follow{}
+	return &pb.JobContext{JobId: "job", Spec: spec, Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}}
 }
 
 // follow runs the stream to its end, and renews the executors' leases.

@@ -6,7 +6,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos tpc buckets pools large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
+.PHONY: help build release image test long race sim combos tpc buckets pools streams large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -47,6 +47,9 @@ buckets: ## Test buckets at full size: 100,000 objects, and a fault at every req
 
 pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
 	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./cmd/millrace
+
+streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams that use many workers.
+	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestStreamsOnManyWorkers' -all-stream-faults -timeout 0
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./internal/tests/combos -run TestLarge -large=100

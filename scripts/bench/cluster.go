@@ -44,6 +44,7 @@ var measurements = []measurement{
 	{"bad", "4,000,000 records of which 5 break a query or a function, against the same job without bad records", (*bench).bad},
 	{"buckets", "queries over objects in MinIO, with 20 ms per request, against DuckDB with httpfs and as many threads (wanted: half its time)", (*bench).buckets},
 	{"live", "the latency from producing a Kafka message to reading its result", (*bench).live},
+	{"executors", "streams of slow Python functions, Kafka to Kafka, on four workers of four slots (each row prints what is wanted)", (*bench).executors},
 	{"standby", "the CPU use of an idle standby (wanted: under 1 % of a core)", (*bench).standby},
 }
 

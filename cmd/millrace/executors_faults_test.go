@@ -1,0 +1,135 @@
+//go:build unix
+
+package main_test
+
+import (
+	"fmt"
+	"syscall"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+// streamFaults are the faults of TestStreamsOnManyWorkers. CI injects the first three.
+var streamFaults = []struct {
+	name   string
+	inject func(*streamCluster)
+}{
+	{"an executor is killed", func(s *streamCluster) { s.replace(s.executor("copy"), syscall.SIGKILL) }},
+	{"the leader is killed", func(s *streamCluster) { s.coordinator.kill(); s.failOver() }},
+	{"the keeper of windows is killed", func(s *streamCluster) { s.replace(s.keeper("windows"), syscall.SIGKILL) }},
+
+	{"the keeper of copy is killed", func(s *streamCluster) { s.replace(s.keeper("copy"), syscall.SIGKILL) }},
+	{"the keeper of rows is killed", func(s *streamCluster) { s.replace(s.keeper("rows"), syscall.SIGKILL) }},
+	{"the keeper of files is killed", func(s *streamCluster) { s.replace(s.keeper("files"), syscall.SIGKILL) }},
+	{"an executor leaves", func(s *streamCluster) { s.replace(s.executor("copy"), syscall.SIGTERM) }},
+	{"the keeper leaves", func(s *streamCluster) { s.replace(s.keeper("copy"), syscall.SIGTERM) }},
+	{"an executor is frozen", func(s *streamCluster) { s.freeze(s.executor("copy"), s.awaitNewResults) }},
+	{"the keeper of copy is frozen", func(s *streamCluster) { s.freezeKeeper("copy") }},
+	{"the keeper of windows is frozen", func(s *streamCluster) { s.freezeKeeper("windows") }},
+	{"the keeper of rows is frozen", func(s *streamCluster) { s.freezeKeeper("rows") }},
+	{"the keeper of files is frozen", func(s *streamCluster) { s.freezeKeeper("files") }},
+	{"the leader is frozen", (*streamCluster).freezeLeader},
+	{"Kafka is killed", func(s *streamCluster) { s.restart(s.kafka) }},
+	{"Kafka is frozen", func(s *streamCluster) {
+		s.must(s.kafka.Signal(syscall.SIGSTOP))
+		<-time.After(12 * time.Second) // longer than a request may take
+		s.must(s.kafka.Signal(syscall.SIGCONT))
+	}},
+	{"PostgreSQL is killed", func(s *streamCluster) { s.restart(s.postgres) }},
+}
+
+// status returns a stream's job, or nil while the leader can't answer.
+func (s *streamCluster) status(name string) *pb.Job {
+	job, _ := s.leader.Get(s.Context(), s.jobs[name])
+	return job
+}
+
+// holder waits until a live worker, other than except, holds a stream's lease of a kind.
+func (s *streamCluster) holder(name string, kind pb.LeaseKind, except string) (worker string) {
+	s.await(fmt.Sprintf("%s has a lease of kind %s", name, kind), func() bool {
+		leases, _ := s.leader.Running(s.Context(), s.jobs[name])
+		for _, lease := range leases {
+			if worker = lease.GetWorker(); lease.GetKind() == kind && worker != except && s.members[worker] != nil {
+				return true
+			}
+		}
+		return false
+	})
+	return worker
+}
+
+func (s *streamCluster) keeper(name string) string {
+	return s.holder(name, pb.LeaseKind_LEASE_KIND_PROCESS, "")
+}
+
+func (s *streamCluster) executor(name string) string {
+	return s.holder(name, pb.LeaseKind_LEASE_KIND_EXECUTE, s.keeper(name))
+}
+
+func (s *streamCluster) addWorker() {
+	s.added++
+	s.start(fmt.Sprint("w", s.added), "--slots", fmt.Sprint(workerSlots))
+}
+
+// replace ends a worker with a signal, and starts another.
+func (s *streamCluster) replace(worker string, signal syscall.Signal) {
+	p := s.members[worker]
+	s.signal(p.cmd, signal)
+	s.addWorker()
+	if signal == syscall.SIGTERM {
+		s.exits(p, 0)
+	}
+	delete(s.members, worker)
+}
+
+// freeze suspends a worker while a function runs.
+func (s *streamCluster) freeze(worker string, meanwhile func()) {
+	s.signalWorker(worker, syscall.SIGSTOP)
+	defer s.signalWorker(worker, syscall.SIGCONT)
+	meanwhile()
+}
+
+// freezeKeeper wakes a keeper when it has a successor.
+func (s *streamCluster) freezeKeeper(name string) {
+	old := s.keeper(name)
+	s.freeze(old, func() {
+		s.holder(name, pb.LeaseKind_LEASE_KIND_PROCESS, old)
+		s.awaitNewResults()
+	})
+}
+
+// freezeLeader wakes the leader when its successor relays.
+func (s *streamCluster) freezeLeader() {
+	old := s.coordinator
+	s.signal(old.cmd, syscall.SIGSTOP)
+	defer s.signal(old.cmd, syscall.SIGCONT)
+	s.failOver()
+	s.awaitExecutors()
+}
+
+func (s *streamCluster) failOver() {
+	s.coordinator = s.standby
+	s.addStandby()
+}
+
+// addStandby waits until the coordinator leads, connects to it, and starts a standby.
+func (s *streamCluster) addStandby() {
+	s.waitForLog(s.coordinator, "this coordinator leads")
+	conn, err := grpc.NewClient(s.server(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	s.must(err)
+	s.Cleanup(func() { conn.Close() })
+	s.leader = api.NewClient(conn)
+	s.standby = s.startCoordinator("127.0.0.1:0", "127.0.0.1:0", "--join", s.gossip())
+	s.waitForLog(s.standby, "another coordinator leads")
+}
+
+func (s *streamCluster) restart(server *testservers.Server) {
+	s.must(server.Kill())
+	s.must(server.Start())
+}

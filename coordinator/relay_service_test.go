@@ -1,0 +1,62 @@
+package coordinator
+
+import (
+	"io"
+	"testing"
+	"testing/synctest"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/relay"
+)
+
+func proofOf(worker string, l *pb.Lease) *pb.LeaseProof {
+	return &pb.LeaseProof{Worker: worker, Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange()}
+}
+
+func TestOnlyLiveLeasesOfAStreamAreRelayed(t *testing.T) {
+	inWorld(t, Config{LeaseKeys: keysOf("key")}, func(w *world) {
+		f := w.attach("w", 1)
+		f.credit(9)
+		w.submit("")
+		f.plan(planOf(1))
+		_, err := relay.Connect(w.ctx, w.conn, proofOf("w", f.grant()))
+		w.wantError("a batch's lease", err, api.NotFound)
+
+		w.submit("", func(s *pb.JobSpec) {
+			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
+		})
+		p := planOf(9)
+		p.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
+		f.plan(p)
+		keeps := f.grant()
+		f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Progress: []*pb.Progress{{Fence: keeps.Fence, Stream: &pb.StreamStatus{WantedSlots: 2}}}}})
+		executes := f.grant()
+		_, err = relay.Connect(w.ctx, w.conn, proofOf("thief", executes))
+		w.wantError("another worker's lease", err, api.Forbidden)
+
+		go func() {
+			if keeper, err := relay.Connect(w.ctx, w.conn, proofOf("w", keeps)); err == nil {
+				io.WriteString(keeper, "a slice")
+				io.ReadAll(keeper)
+				keeper.Close()
+			}
+		}()
+		executor, err := relay.Connect(w.ctx, w.conn, proofOf("w", executes))
+		w.must(err)
+		defer executor.Close()
+		synctest.Wait()
+		all := w.c.config.MaxMemory / memoryShares
+		if w.c.results.Try("test", all) {
+			w.Error("the connection is not charged")
+		}
+		f.done(executes, "")
+		got, err := io.ReadAll(executor)
+		if w.wantError("a connection that outlives its lease", err, api.NotFound); string(got) != "a slice" {
+			w.Errorf("got %q", got)
+		}
+		if !w.c.results.Try("test", all) {
+			w.Error("the connection is still charged")
+		}
+	})
+}

@@ -1,0 +1,230 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+const slowModule = `import time
+def waits(r):
+    time.sleep(0.02)
+    return {"sent": r["sent"]}
+def computes(r):
+    end = time.process_time() + 0.001
+    while time.process_time() < end:
+        pass
+    return {"sent": r["sent"]}
+`
+
+// trial is one stream of a slow function on four workers of four slots, from one partition to another.
+type trial struct {
+	name     string
+	function string   // of slowModule
+	flags    []string // of submit
+	backlog  int      // messages that wait at the start
+	rate     int      // messages per second
+	// event happens after the stream has settled, when the measurement begins; it may be nil.
+	event  func(*trialRun) error
+	wanted string
+}
+
+var trials = []trial{
+	{name: "a backlog, one slot", function: "waits", flags: []string{"-j", "1"}, backlog: 100_000, wanted: "first 1 s"},
+	{name: "a backlog, 16 slots", function: "waits", backlog: 100_000, wanted: "13 times one slot"},
+	{name: "500/s", function: "waits", rate: 500, wanted: "p99 200 ms"},
+	{name: "30/s, then 90/s", function: "waits", rate: 30, event: func(r *trialRun) error { r.produce(60); return nil }, wanted: "late until 3 s"},
+	{name: "300/s, an executor is killed", function: "waits", rate: 300, event: signalExecutor(syscall.SIGKILL), wanted: "max 1,000 ms"},
+	{name: "the same, frozen, --speculate", function: "waits", flags: []string{"--speculate"}, rate: 300, event: signalExecutor(syscall.SIGSTOP), wanted: "max 1,000 ms"},
+	{name: "90/s, a job fills the fleet", function: "waits", rate: 90, event: (*trialRun).fillFleet, wanted: "gap 1,000 ms"},
+	{name: "1 ms of CPU, one slot", function: "computes", flags: []string{"-j", "1"}, backlog: 100_000},
+	{name: "1 ms of CPU, two slots", function: "computes", flags: []string{"-j", "2"}, backlog: 100_000, wanted: "1.7 times one slot"},
+}
+
+const (
+	trialTarget = 200 * time.Millisecond
+	// A trial is measured from trialSettles until trialEnds, which includes the end of its first leases.
+	trialSettles, trialEnds = 12 * time.Second, 24 * time.Second
+)
+
+// trialRun is a trial in progress.
+type trialRun struct {
+	*cluster
+	ctx        context.Context
+	broker     string
+	in, out    string // topics
+	job        string
+	background sync.WaitGroup
+}
+
+// executors measures streams that need many slots.
+func (b *bench) executors() error {
+	broker, err := testservers.Kafka()
+	if err != nil {
+		return err
+	}
+	defer broker.Close()
+	fmt.Printf("%-30s %7s %9s %6s %6s %6s %6s %12s  %s\n", "", "first s", "records/s", "gap ms", "p50 ms", "p99 ms", "max ms", "late until s", "wanted")
+	for i, t := range trials {
+		r := &trialRun{broker: broker.Address, in: fmt.Sprint("in", i), out: fmt.Sprint("out", i)}
+		if r.cluster, err = b.startCluster(); err == nil {
+			err = r.run(t)
+			r.stop()
+		}
+		if err != nil {
+			return fmt.Errorf("%s: %w", t.name, err)
+		}
+	}
+	return nil
+}
+
+func (r *trialRun) run(t trial) error {
+	defer r.background.Wait()
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+	r.ctx = ctx
+	reader, err := kgo.NewClient(kgo.SeedBrokers(r.broker), kgo.ConsumeTopics(r.out), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
+		kgo.FetchMaxWait(100*time.Millisecond), kgo.MetadataMinAge(100*time.Millisecond))
+	if err != nil {
+		return err
+	}
+	defer reader.Close()
+	_, err = kadm.NewClient(reader).CreateTopics(ctx, 1, 1, nil, r.in, r.out)
+	for i := range 4 {
+		err = errors.Join(err, r.addWorker(fmt.Sprint("w", i), "--slots", "4", "--sandbox", "off"))
+	}
+	if err = errors.Join(err, produce(ctx, r.broker, r.in, flow{}, max(t.backlog, 1))); err != nil {
+		return err
+	}
+	began := time.Now()
+	if err := r.submit(t); err != nil {
+		return err
+	}
+	r.produce(t.rate)
+	early := readArrivals(reader, began.Add(trialSettles))
+	happened := make(chan error, 1)
+	if t.event == nil {
+		happened <- nil
+	} else {
+		go func() { happened <- t.event(r) }()
+	}
+	measured := readArrivals(reader, began.Add(trialEnds))
+	if err := <-happened; err != nil {
+		return err
+	}
+	if len(early) == 0 || len(measured) == 0 {
+		status, _ := r.client("get", r.job).CombinedOutput()
+		return fmt.Errorf("no result arrived:\n%s", status)
+	}
+	t.print(began, early[0].at, measured)
+	return nil
+}
+
+func (r *trialRun) submit(t trial) error {
+	module, job := filepath.Join(r.folder, "slow.py"), filepath.Join(r.folder, "job.yaml")
+	text := fmt.Appendf(nil, `
+source: {kafka: {brokers: [%q], topics: [%s]}, format: json}
+follow: {latency: %v}
+stages: [{python: %q, columns: sent BIGINT}]
+sink: {kafka: {brokers: [%q], topics: [%s]}}
+`, r.broker, r.in, trialTarget, module+":"+t.function, r.broker, r.out)
+	if err := errors.Join(os.WriteFile(module, []byte(slowModule), 0o644), os.WriteFile(job, text, 0o644)); err != nil {
+		return err
+	}
+	submitted, err := measure(r.client(append([]string{"submit", job}, t.flags...)...))
+	r.job = strings.TrimSpace(submitted.output)
+	return err
+}
+
+// produce adds messages at a rate until the trial ends. A failure shows in the rate of the results.
+func (r *trialRun) produce(rate int) {
+	if rate > 0 {
+		r.background.Go(func() { produce(r.ctx, r.broker, r.in, flow{rate: rate}, 0) })
+	}
+}
+
+// fillFleet submits more long batches than there are slots.
+func (r *trialRun) fillFleet() error {
+	input, err := r.bench.numberFile(100)
+	if err == nil {
+		_, err = measure(r.client("submit", "--batch-records", "1", input, "--", "sleep", "30"))
+	}
+	return err
+}
+
+// signalExecutor returns an event that signals a worker with executors, other than the keeper's.
+func signalExecutor(signal syscall.Signal) func(*trialRun) error {
+	return func(r *trialRun) error {
+		explained := &pb.ExplainJobResponse{}
+		text, err := r.client("explain", "--json", r.job).Output()
+		if err = errors.Join(err, protojson.Unmarshal(text, explained)); err != nil {
+			return err
+		}
+		keeps := map[string]bool{}
+		for _, lease := range explained.GetRunning() {
+			keeps[lease.GetWorker()] = keeps[lease.GetWorker()] || lease.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE
+		}
+		for worker, isKeeper := range keeps {
+			if !isKeeper {
+				r.background.Go(func() { <-r.ctx.Done(); r.signal(worker, syscall.SIGCONT) })
+				return r.signal(worker, signal)
+			}
+		}
+		return errors.New("the stream runs on one worker")
+	}
+}
+
+// arrival is the time at which a result was read, and the age of its message then.
+type arrival struct {
+	at  time.Time
+	age time.Duration
+}
+
+func readArrivals(from *kgo.Client, until time.Time) (all []arrival) {
+	ctx, cancel := context.WithDeadline(context.Background(), until)
+	defer cancel()
+	for ctx.Err() == nil {
+		from.PollFetches(ctx).EachRecord(func(r *kgo.Record) {
+			var row struct{ Sent int64 }
+			if json.Unmarshal(r.Value, &row) == nil {
+				all = append(all, arrival{time.Now(), time.Since(time.UnixMilli(row.Sent))})
+			}
+		})
+	}
+	return all
+}
+
+func (t trial) print(began, first time.Time, measured []arrival) {
+	var ages []int64
+	var gap, lateUntil time.Duration
+	last := began.Add(trialSettles)
+	for _, a := range measured {
+		ages, gap, last = append(ages, a.age.Milliseconds()), max(gap, a.at.Sub(last)), a.at
+		if a.age > trialTarget {
+			lateUntil = a.at.Sub(began) - trialSettles
+		}
+	}
+	gap = max(gap, trialEnds-last.Sub(began))
+	slices.Sort(ages)
+	n, latency := len(ages), ""
+	if t.backlog == 0 {
+		latency = fmt.Sprintf("%6d %6d %6d %12.1f", ages[n/2], ages[n*99/100], ages[n-1], lateUntil.Seconds())
+	}
+	rate := float64(n) / (trialEnds - trialSettles).Seconds()
+	fmt.Printf("%-30s %7.1f %9.0f %6d %33s  %s\n", t.name, first.Sub(began).Seconds(), rate, gap.Milliseconds(), latency, t.wanted)
+}

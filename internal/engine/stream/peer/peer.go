@@ -54,7 +54,7 @@ func New(ctx context.Context, raw io.ReadWriteCloser) *Conn {
 	c := &Conn{to: bufio.NewWriterSize(raw, bufferBytes)}
 	c.from = bufio.NewReaderSize(listener{raw, &c.quiet}, bufferBytes)
 	c.ctx, c.fail = context.WithCancelCause(ctx)
-	c.tasks.Go(func() { c.periodically(func() { c.Send(nil) }) })
+	c.tasks.Go(func() { c.periodically(c.ping) })
 	c.tasks.Go(func() {
 		defer raw.Close()
 		c.periodically(func() {
@@ -102,6 +102,18 @@ func (c *Conn) Close(reason error) {
 func (c *Conn) Send(m Message) {
 	c.sending.Lock()
 	defer c.sending.Unlock()
+	c.write(m)
+}
+
+// ping sends a sign of life, unless a message is being sent.
+func (c *Conn) ping() {
+	if c.sending.TryLock() {
+		defer c.sending.Unlock()
+		c.write(nil)
+	}
+}
+
+func (c *Conn) write(m Message) {
 	c.writeNumber(len(m))
 	for _, part := range m {
 		c.writeNumber(len(part))

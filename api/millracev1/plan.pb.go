@@ -335,6 +335,60 @@ func (CutRule) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{4}
 }
 
+// WindowKind says how records fall into windows.
+type WindowKind int32
+
+const (
+	// Tumbling: each record is in one window.
+	WindowKind_WINDOW_KIND_UNSPECIFIED WindowKind = 0
+	// Windows overlap, and `Window.of` gives the oldest one that holds a time.
+	WindowKind_WINDOW_KIND_HOPPING WindowKind = 1
+	// A window lasts until its key has a gap. `Window.start` gives the last second in which a record
+	// could join it.
+	WindowKind_WINDOW_KIND_SESSION WindowKind = 2
+)
+
+// Enum value maps for WindowKind.
+var (
+	WindowKind_name = map[int32]string{
+		0: "WINDOW_KIND_UNSPECIFIED",
+		1: "WINDOW_KIND_HOPPING",
+		2: "WINDOW_KIND_SESSION",
+	}
+	WindowKind_value = map[string]int32{
+		"WINDOW_KIND_UNSPECIFIED": 0,
+		"WINDOW_KIND_HOPPING":     1,
+		"WINDOW_KIND_SESSION":     2,
+	}
+)
+
+func (x WindowKind) Enum() *WindowKind {
+	p := new(WindowKind)
+	*p = x
+	return p
+}
+
+func (x WindowKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (WindowKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_plan_proto_enumTypes[5].Descriptor()
+}
+
+func (WindowKind) Type() protoreflect.EnumType {
+	return &file_millrace_v1_plan_proto_enumTypes[5]
+}
+
+func (x WindowKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use WindowKind.Descriptor instead.
+func (WindowKind) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{5}
+}
+
 // CommitPhase is a phase of a commit.
 type CommitPhase int32
 
@@ -373,11 +427,11 @@ func (x CommitPhase) String() string {
 }
 
 func (CommitPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_plan_proto_enumTypes[5].Descriptor()
+	return file_millrace_v1_plan_proto_enumTypes[6].Descriptor()
 }
 
 func (CommitPhase) Type() protoreflect.EnumType {
-	return &file_millrace_v1_plan_proto_enumTypes[5]
+	return &file_millrace_v1_plan_proto_enumTypes[6]
 }
 
 func (x CommitPhase) Number() protoreflect.EnumNumber {
@@ -386,7 +440,7 @@ func (x CommitPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CommitPhase.Descriptor instead.
 func (CommitPhase) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{6}
 }
 
 // FunctionPhase is a map-reduce phase of a keyed function.
@@ -430,11 +484,11 @@ func (x FunctionPhase) String() string {
 }
 
 func (FunctionPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_plan_proto_enumTypes[6].Descriptor()
+	return file_millrace_v1_plan_proto_enumTypes[7].Descriptor()
 }
 
 func (FunctionPhase) Type() protoreflect.EnumType {
-	return &file_millrace_v1_plan_proto_enumTypes[6]
+	return &file_millrace_v1_plan_proto_enumTypes[7]
 }
 
 func (x FunctionPhase) Number() protoreflect.EnumNumber {
@@ -443,7 +497,7 @@ func (x FunctionPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FunctionPhase.Descriptor instead.
 func (FunctionPhase) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{7}
 }
 
 // Plan lists a job's input fragments and the stages that run over them. A worker makes it in the
@@ -2462,8 +2516,8 @@ func (x *StreamStep) GetDistinct() *Distinct {
 	return nil
 }
 
-// Distinct passes only the first row of each key. The last two columns of `StreamStep.rows` are then
-// the key, as bytes, and the start of the key's window, which may be NULL.
+// Distinct passes only the first row of each key. The rows of `StreamStep.rows` then have two more
+// columns, before those of a window: the key, as bytes, and the time at which its window starts, or NULL.
 type Distinct struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The steps over the rows that pass. Their output takes the place of that of `StreamStep.rows`.
@@ -2518,6 +2572,8 @@ type Window struct {
 	Of string `protobuf:"bytes,2,opt,name=of,proto3" json:"of,omitempty"`
 	// The time that the clocks in `of` show, as in SqlStep.
 	NowUnixMicros int64 `protobuf:"varint,3,opt,name=now_unix_micros,json=nowUnixMicros,proto3" json:"now_unix_micros,omitempty"`
+	// How records fall into windows.
+	Kind          WindowKind `protobuf:"varint,4,opt,name=kind,proto3,enum=millrace.v1.WindowKind" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2571,6 +2627,13 @@ func (x *Window) GetNowUnixMicros() int64 {
 		return x.NowUnixMicros
 	}
 	return 0
+}
+
+func (x *Window) GetKind() WindowKind {
+	if x != nil {
+		return x.Kind
+	}
+	return WindowKind_WINDOW_KIND_UNSPECIFIED
 }
 
 // CommitStep is one phase of the commit of output files. Each phase can safely run again after an
@@ -3747,11 +3810,12 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01B\b\n" +
 	"\x06_since\"1\n" +
 	"\bDistinct\x12%\n" +
-	"\x04rows\x18\x01 \x03(\v2\x11.millrace.v1.StepR\x04rows\"V\n" +
+	"\x04rows\x18\x01 \x03(\v2\x11.millrace.v1.StepR\x04rows\"\x83\x01\n" +
 	"\x06Window\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\tR\x05start\x12\x0e\n" +
 	"\x02of\x18\x02 \x01(\tR\x02of\x12&\n" +
-	"\x0fnow_unix_micros\x18\x03 \x01(\x03R\rnowUnixMicros\"<\n" +
+	"\x0fnow_unix_micros\x18\x03 \x01(\x03R\rnowUnixMicros\x12+\n" +
+	"\x04kind\x18\x04 \x01(\x0e2\x17.millrace.v1.WindowKindR\x04kind\"<\n" +
 	"\n" +
 	"CommitStep\x12.\n" +
 	"\x05phase\x18\x01 \x01(\x0e2\x18.millrace.v1.CommitPhaseR\x05phase\"d\n" +
@@ -3858,7 +3922,12 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\fCUT_RULE_ONE\x10\x02\x12\x14\n" +
 	"\x10CUT_RULE_BATCHES\x10\x03\x12\x14\n" +
 	"\x10CUT_RULE_RECORDS\x10\x04\x12\x12\n" +
-	"\x0eCUT_RULE_BYTES\x10\x05*Z\n" +
+	"\x0eCUT_RULE_BYTES\x10\x05*[\n" +
+	"\n" +
+	"WindowKind\x12\x1b\n" +
+	"\x17WINDOW_KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13WINDOW_KIND_HOPPING\x10\x01\x12\x17\n" +
+	"\x13WINDOW_KIND_SESSION\x10\x02*Z\n" +
 	"\vCommitPhase\x12\x1c\n" +
 	"\x18COMMIT_PHASE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11COMMIT_PHASE_LIST\x10\x01\x12\x16\n" +
@@ -3881,7 +3950,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_plan_proto_rawDescData
 }
 
-var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
+var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
 var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
@@ -3889,127 +3958,129 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(StageInput)(0),        // 2: millrace.v1.StageInput
 	(OutputKind)(0),        // 3: millrace.v1.OutputKind
 	(CutRule)(0),           // 4: millrace.v1.CutRule
-	(CommitPhase)(0),       // 5: millrace.v1.CommitPhase
-	(FunctionPhase)(0),     // 6: millrace.v1.FunctionPhase
-	(*Plan)(nil),           // 7: millrace.v1.Plan
-	(*FileList)(nil),       // 8: millrace.v1.FileList
-	(*Header)(nil),         // 9: millrace.v1.Header
-	(*Column)(nil),         // 10: millrace.v1.Column
-	(*Fragment)(nil),       // 11: millrace.v1.Fragment
-	(*Upload)(nil),         // 12: millrace.v1.Upload
-	(*StagePlan)(nil),      // 13: millrace.v1.StagePlan
-	(*Calls)(nil),          // 14: millrace.v1.Calls
-	(*Scan)(nil),           // 15: millrace.v1.Scan
-	(*Read)(nil),           // 16: millrace.v1.Read
-	(*Cut)(nil),            // 17: millrace.v1.Cut
-	(*Step)(nil),           // 18: millrace.v1.Step
-	(*Needs)(nil),          // 19: millrace.v1.Needs
-	(*ReplanStep)(nil),     // 20: millrace.v1.ReplanStep
-	(*RepeatStep)(nil),     // 21: millrace.v1.RepeatStep
-	(*StreamStep)(nil),     // 22: millrace.v1.StreamStep
-	(*Distinct)(nil),       // 23: millrace.v1.Distinct
-	(*Window)(nil),         // 24: millrace.v1.Window
-	(*CommitStep)(nil),     // 25: millrace.v1.CommitStep
-	(*OutputFile)(nil),     // 26: millrace.v1.OutputFile
-	(*CommitList)(nil),     // 27: millrace.v1.CommitList
-	(*SqlStep)(nil),        // 28: millrace.v1.SqlStep
-	(*Selection)(nil),      // 29: millrace.v1.Selection
-	(*Condition)(nil),      // 30: millrace.v1.Condition
-	(*Table)(nil),          // 31: millrace.v1.Table
-	(*CommandStep)(nil),    // 32: millrace.v1.CommandStep
-	(*FunctionStep)(nil),   // 33: millrace.v1.FunctionStep
-	(*PythonStep)(nil),     // 34: millrace.v1.PythonStep
-	(*UniteStep)(nil),      // 35: millrace.v1.UniteStep
-	(*ReadStep)(nil),       // 36: millrace.v1.ReadStep
-	(*PairStep)(nil),       // 37: millrace.v1.PairStep
-	(*EncodeStep)(nil),     // 38: millrace.v1.EncodeStep
-	nil,                    // 39: millrace.v1.Needs.LabelsEntry
-	nil,                    // 40: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 41: millrace.v1.Format
-	(*Csv)(nil),            // 42: millrace.v1.Csv
-	(Compression)(0),       // 43: millrace.v1.Compression
-	(*Source)(nil),         // 44: millrace.v1.Source
-	(*CommandOptions)(nil), // 45: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 46: millrace.v1.PythonOptions
-	(*ParquetOptions)(nil), // 47: millrace.v1.ParquetOptions
+	(WindowKind)(0),        // 5: millrace.v1.WindowKind
+	(CommitPhase)(0),       // 6: millrace.v1.CommitPhase
+	(FunctionPhase)(0),     // 7: millrace.v1.FunctionPhase
+	(*Plan)(nil),           // 8: millrace.v1.Plan
+	(*FileList)(nil),       // 9: millrace.v1.FileList
+	(*Header)(nil),         // 10: millrace.v1.Header
+	(*Column)(nil),         // 11: millrace.v1.Column
+	(*Fragment)(nil),       // 12: millrace.v1.Fragment
+	(*Upload)(nil),         // 13: millrace.v1.Upload
+	(*StagePlan)(nil),      // 14: millrace.v1.StagePlan
+	(*Calls)(nil),          // 15: millrace.v1.Calls
+	(*Scan)(nil),           // 16: millrace.v1.Scan
+	(*Read)(nil),           // 17: millrace.v1.Read
+	(*Cut)(nil),            // 18: millrace.v1.Cut
+	(*Step)(nil),           // 19: millrace.v1.Step
+	(*Needs)(nil),          // 20: millrace.v1.Needs
+	(*ReplanStep)(nil),     // 21: millrace.v1.ReplanStep
+	(*RepeatStep)(nil),     // 22: millrace.v1.RepeatStep
+	(*StreamStep)(nil),     // 23: millrace.v1.StreamStep
+	(*Distinct)(nil),       // 24: millrace.v1.Distinct
+	(*Window)(nil),         // 25: millrace.v1.Window
+	(*CommitStep)(nil),     // 26: millrace.v1.CommitStep
+	(*OutputFile)(nil),     // 27: millrace.v1.OutputFile
+	(*CommitList)(nil),     // 28: millrace.v1.CommitList
+	(*SqlStep)(nil),        // 29: millrace.v1.SqlStep
+	(*Selection)(nil),      // 30: millrace.v1.Selection
+	(*Condition)(nil),      // 31: millrace.v1.Condition
+	(*Table)(nil),          // 32: millrace.v1.Table
+	(*CommandStep)(nil),    // 33: millrace.v1.CommandStep
+	(*FunctionStep)(nil),   // 34: millrace.v1.FunctionStep
+	(*PythonStep)(nil),     // 35: millrace.v1.PythonStep
+	(*UniteStep)(nil),      // 36: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 37: millrace.v1.ReadStep
+	(*PairStep)(nil),       // 38: millrace.v1.PairStep
+	(*EncodeStep)(nil),     // 39: millrace.v1.EncodeStep
+	nil,                    // 40: millrace.v1.Needs.LabelsEntry
+	nil,                    // 41: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 42: millrace.v1.Format
+	(*Csv)(nil),            // 43: millrace.v1.Csv
+	(Compression)(0),       // 44: millrace.v1.Compression
+	(*Source)(nil),         // 45: millrace.v1.Source
+	(*CommandOptions)(nil), // 46: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 47: millrace.v1.PythonOptions
+	(*ParquetOptions)(nil), // 48: millrace.v1.ParquetOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
-	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
-	13, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	41, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	42, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
-	10, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
-	10, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	41, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
-	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
-	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
-	31, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
-	15, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
-	13, // 11: millrace.v1.Plan.original:type_name -> millrace.v1.StagePlan
-	9,  // 12: millrace.v1.Plan.assumed_header:type_name -> millrace.v1.Header
+	12, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
+	14, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
+	42, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	43, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	11, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
+	11, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
+	42, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	10, // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
+	9,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
+	32, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
+	16, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
+	14, // 11: millrace.v1.Plan.original:type_name -> millrace.v1.StagePlan
+	10, // 12: millrace.v1.Plan.assumed_header:type_name -> millrace.v1.Header
 	0,  // 13: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
 	0,  // 14: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	43, // 15: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	18, // 16: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
+	44, // 15: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	19, // 16: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
 	2,  // 17: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
-	17, // 18: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
-	18, // 19: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
+	18, // 18: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
+	19, // 19: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
 	3,  // 20: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	41, // 21: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	16, // 22: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
-	15, // 23: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
-	14, // 24: millrace.v1.StagePlan.calls:type_name -> millrace.v1.Calls
-	31, // 25: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	42, // 21: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	17, // 22: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
+	16, // 23: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
+	15, // 24: millrace.v1.StagePlan.calls:type_name -> millrace.v1.Calls
+	32, // 25: millrace.v1.Scan.table:type_name -> millrace.v1.Table
 	1,  // 26: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
 	4,  // 27: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	28, // 28: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	32, // 29: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	33, // 30: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	38, // 31: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	34, // 32: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	25, // 33: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	22, // 34: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	35, // 35: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	36, // 36: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	37, // 37: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
-	20, // 38: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
-	21, // 39: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
-	31, // 40: millrace.v1.Step.tables:type_name -> millrace.v1.Table
-	19, // 41: millrace.v1.Step.needs:type_name -> millrace.v1.Needs
-	39, // 42: millrace.v1.Needs.labels:type_name -> millrace.v1.Needs.LabelsEntry
-	18, // 43: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	18, // 44: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	18, // 45: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	18, // 46: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 47: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	24, // 48: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	40, // 49: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	23, // 50: millrace.v1.StreamStep.distinct:type_name -> millrace.v1.Distinct
-	18, // 51: millrace.v1.Distinct.rows:type_name -> millrace.v1.Step
-	5,  // 52: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	26, // 53: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 54: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 55: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	31, // 56: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	29, // 57: millrace.v1.SqlStep.selections:type_name -> millrace.v1.Selection
-	30, // 58: millrace.v1.Selection.rows:type_name -> millrace.v1.Condition
-	30, // 59: millrace.v1.Condition.operands:type_name -> millrace.v1.Condition
-	10, // 60: millrace.v1.Condition.column:type_name -> millrace.v1.Column
-	44, // 61: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	7,  // 62: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	10, // 63: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	45, // 64: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 65: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	46, // 66: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 67: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 68: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	41, // 69: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	47, // 70: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	71, // [71:71] is the sub-list for method output_type
-	71, // [71:71] is the sub-list for method input_type
-	71, // [71:71] is the sub-list for extension type_name
-	71, // [71:71] is the sub-list for extension extendee
-	0,  // [0:71] is the sub-list for field type_name
+	29, // 28: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	33, // 29: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	34, // 30: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	39, // 31: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	35, // 32: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	26, // 33: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	23, // 34: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	36, // 35: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	37, // 36: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	38, // 37: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	21, // 38: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
+	22, // 39: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
+	32, // 40: millrace.v1.Step.tables:type_name -> millrace.v1.Table
+	20, // 41: millrace.v1.Step.needs:type_name -> millrace.v1.Needs
+	40, // 42: millrace.v1.Needs.labels:type_name -> millrace.v1.Needs.LabelsEntry
+	19, // 43: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	19, // 44: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	19, // 45: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	19, // 46: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	11, // 47: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	25, // 48: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	41, // 49: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	24, // 50: millrace.v1.StreamStep.distinct:type_name -> millrace.v1.Distinct
+	19, // 51: millrace.v1.Distinct.rows:type_name -> millrace.v1.Step
+	5,  // 52: millrace.v1.Window.kind:type_name -> millrace.v1.WindowKind
+	6,  // 53: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	27, // 54: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	11, // 55: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	11, // 56: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	32, // 57: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	30, // 58: millrace.v1.SqlStep.selections:type_name -> millrace.v1.Selection
+	31, // 59: millrace.v1.Selection.rows:type_name -> millrace.v1.Condition
+	31, // 60: millrace.v1.Condition.operands:type_name -> millrace.v1.Condition
+	11, // 61: millrace.v1.Condition.column:type_name -> millrace.v1.Column
+	45, // 62: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	8,  // 63: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	11, // 64: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	46, // 65: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	7,  // 66: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	47, // 67: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	11, // 68: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	11, // 69: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	42, // 70: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	48, // 71: millrace.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	72, // [72:72] is the sub-list for method output_type
+	72, // [72:72] is the sub-list for method input_type
+	72, // [72:72] is the sub-list for extension type_name
+	72, // [72:72] is the sub-list for extension extendee
+	0,  // [0:72] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -4040,7 +4111,7 @@ func file_millrace_v1_plan_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
-			NumEnums:      7,
+			NumEnums:      8,
 			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,

@@ -223,7 +223,7 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 	if w == nil {
 		return b.addState(d)
 	}
-	if w.Start == derive.SessionColumn && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
+	if w.Kind == pb.WindowKind_WINDOW_KIND_SESSION && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
 		return processor.Fatal("sessions can still merge while they are open, and a stream retracts no rows: leave out --results changes")
 	}
 	b.addGroupTime(w)
@@ -308,7 +308,7 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 
 // addTime adds the timeColumns to the rows.
 func (b *builder) addTime(w *derive.Window) {
-	b.window = &pb.Window{Start: w.Start, Of: w.Of}
+	b.window = &pb.Window{Start: w.Start, Of: w.Of, Kind: w.Kind}
 	if w.ReadsClock {
 		b.window.NowUnixMicros = b.clock()
 	}

@@ -7,17 +7,18 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 )
 
 // hops reports whether a stream has hopping windows. A record is then late if its oldest window is closed, and
 // still counts in the open ones.
-func hops(plan *pb.StreamStep) bool { return plan.GetWindow().GetStart() == derive.HopColumn }
+func hops(plan *pb.StreamStep) bool {
+	return plan.GetWindow().GetKind() == pb.WindowKind_WINDOW_KIND_HOPPING
+}
 
 // hasSessions reports whether a stream has session windows.
 func hasSessions(plan *pb.StreamStep) bool {
-	return plan.GetWindow().GetStart() == derive.SessionColumn
+	return plan.GetWindow().GetKind() == pb.WindowKind_WINDOW_KIND_SESSION
 }
 
 // openHops takes over partials, and returns them without those of the hopping windows that start before a time.

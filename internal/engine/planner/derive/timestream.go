@@ -11,14 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
-// With a time key, Window.Start is one of these names of the partials' last column.
-const (
-	// HopColumn is the start of a hopping window. Window.In and Window.Of give a time's oldest window.
-	HopColumn = "__hop"
-	// SessionColumn is the last second in which a record could join a session, so a session closes with that
-	// second. Only Combine over all partials finds the sessions' true ends.
-	SessionColumn = "__session"
-)
+// closingName is the partials' last column, which decides when they close: the start of a hopping window, or the
+// last second in which a record could join a session. Only Combine over all partials finds a session's true end.
+const closingName = "__closing"
 
 // secondOf rounds microseconds down to a second.
 func secondOf(micros string) string {
@@ -81,9 +76,9 @@ func (d *deriver) timeWindow(ctx context.Context, t *timeGroups) (*Window, error
 		if err != nil {
 			return nil, err
 		}
-		w, of := &Window{Time: ifFinite(texts[0], "epoch_us("+texts[0]+")"), Start: SessionColumn}, secondOf
+		w, of := &Window{Time: ifFinite(texts[0], "epoch_us("+texts[0]+")"), Start: closingName, Kind: pb.WindowKind_WINDOW_KIND_SESSION}, secondOf
 		if t.name == hopKey {
-			w.Start, of = HopColumn, func(micros string) string {
+			w.Kind, of = pb.WindowKind_WINDOW_KIND_HOPPING, func(micros string) string {
 				return fmt.Sprintf("epoch_us(%s) - %d", t.newestStart("make_timestamp("+micros+")"), t.size-t.hop)
 			}
 		}

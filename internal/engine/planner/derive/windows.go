@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
@@ -21,6 +22,8 @@ type Groups struct {
 // Window is a key like time_bucket(INTERVAL '10 s', ts). Times are in microseconds since
 // 1970.
 type Window struct {
+	// Kind says how records fall into windows. If they hop, In and Of give a time's oldest window.
+	Kind pb.WindowKind
 	// Time is the time of a record, and In the start of its window: expressions over `batch`.
 	Time, In string
 	// Start is the start of a partial's window: an expression over the partial's columns. It is empty

@@ -43,6 +43,9 @@ WITH counts AS (SELECT tumbling(ts) AS w, count(*) AS n FROM input GROUP BY w) F
 -- no_key: refused key of a plain GROUP BY
 SELECT hopping(ts) FROM input
 
+-- clock: refused can't group by now()
+SELECT tumbling(now()), count(*) FROM input GROUP BY ALL
+
 -- uneven: refused a whole number of hops
 SELECT count(*) FROM input GROUP BY time_buckets('10 s', '1 minute', ts)
 

@@ -165,6 +165,9 @@ func (b *builder) streamStage() *pb.StagePlan {
 		}
 	}
 	b.divideAtDistinct(stage, step)
+	for _, s := range b.clocked {
+		s.NowUnixMicros = sql.RunningClock
+	}
 	for _, s := range b.stages {
 		if s != first {
 			step.Merge = append(step.Merge, s.GetSteps()...)
@@ -185,6 +188,16 @@ type followed struct {
 	beside []*pb.Column // the virtual columns that the query reads
 
 	distinct *deduplicated // nil without a DISTINCT
+	clocked  []*pb.SqlStep // the steps that read the clock, after the last stage with state
+}
+
+// stopClocks leaves the steps so far at the time of planning, because a replay must build the same state.
+func (b *builder) stopClocks() {
+	if len(b.clocked) > 0 && b.spec.GetFollow().GetUntil() == "" {
+		b.plan.Notes = append(b.plan.Notes, "now() stays at the job's start up to stage "+b.name+", which has state: "+
+			"use a time in the records, or call now() in a later stage")
+	}
+	b.clocked = nil
 }
 
 // addEndless adds a query that groups the records of a stream.

@@ -66,6 +66,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return b.addWithin(ctx, s, d)
 	}
 	if b.spec.GetFollow() != nil && d.Kind != derive.Direct {
+		defer b.stopClocks()
 		if added, err := b.addDistinct(ctx, s, d); added || err != nil {
 			return err
 		}
@@ -355,7 +356,7 @@ func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 func (b *builder) setTraits(step *pb.SqlStep) {
 	step.Recursive, step.SetsSeed = b.traits.Recursive, b.traits.SetsSeed
 	if b.traits.ReadsClock {
-		step.NowUnixMicros = b.clock()
+		step.NowUnixMicros, b.clocked = b.clock(), append(b.clocked, step)
 	}
 }
 

@@ -64,6 +64,10 @@ func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 	if err != nil || plan.CheckSplit(inputNumber(root)) == nil {
 		return nil, ctx.Err()
 	}
+	if slices.ContainsFunc(slices.Concat(nodes(root, "select_list"), nodes(root, "group_expressions")), isBucketOfClock) {
+		return nil, refuse("a stream can't group by now(), because a replay would count records in other windows: " +
+			"use a time in the records, such as kafka_time, or add now() as a column in a first job and group in a second")
+	}
 	var keys []node
 	var ofKeys node // the query for the keys of the first GROUP BY
 	s, err := d.findSpot(ctx, root, plan)
@@ -220,5 +224,14 @@ func isBucket(n node) bool {
 			return false
 		}
 	}
+	return roundsTime(n)
+}
+
+// isBucketOfClock reports whether n is a window of processing time.
+func isBucketOfClock(n node) bool {
+	return roundsTime(n) && anywhere(n, isClockCall) && !anywhere(n, isClass("COLUMN_REF"))
+}
+
+func roundsTime(n node) bool {
 	return len(list(n, "children")) > timeArgument && slices.Contains([]string{"time_bucket", "date_trunc", "datetrunc"}, functionName(n))
 }

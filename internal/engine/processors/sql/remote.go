@@ -123,7 +123,7 @@ func (p *Planner) optimizedWithout(ctx context.Context, optimizers, query string
 		setup += fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TABLE memory.main.%[1]s (%s); CREATE TEMP VIEW %[1]s AS FROM memory.main.%[1]s;",
 			duckdb.QuoteName(t.GetName()), duckdb.ColumnList(t.GetColumns()))
 	}
-	if now := step.GetNowUnixMicros(); now != 0 {
+	if now := clockOf(step); now != 0 {
 		setup += duckdb.FreezeClocks(now)
 	}
 	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance

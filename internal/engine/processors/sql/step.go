@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -134,7 +135,7 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 	}
 	if err == nil {
 		err = r.q.engine.use(ctx, k, r.a, func(i *instance) error {
-			if err := i.freezeClocks(ctx, r.q.step.GetNowUnixMicros()); err != nil {
+			if err := i.freezeClocks(ctx, clockOf(r.q.step)); err != nil {
 				return err
 			}
 			return r.withTables(ctx, i, tables, use)
@@ -217,3 +218,14 @@ func (r *run) write(batch arrow.RecordBatch) (err error) {
 type writeError struct{ error }
 
 func (e writeError) Unwrap() error { return e.error }
+
+// RunningClock in SqlStep.now_unix_micros makes each run of a query see the time at which it starts.
+const RunningClock = -1
+
+// clockOf returns the time that a query's clocks show; 0 if it reads none.
+func clockOf(step *pb.SqlStep) int64 {
+	if now := step.GetNowUnixMicros(); now != RunningClock {
+		return now
+	}
+	return time.Now().UnixMicro()
+}

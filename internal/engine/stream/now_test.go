@@ -1,0 +1,44 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// A record comes each second. The clock runs, except where it can change the state.
+func TestProcessingTime(t *testing.T) {
+	longtest.Skip(t)
+	const stamp, group = "SELECT key, second(now()) AS n FROM input", "SELECT key, max(n) AS n FROM input GROUP BY key"
+	for query, want := range map[string][]int{
+		stamp:                             {1, 2, 3},
+		stamp + ";" + group:               {0, 0, 0},
+		stamp + ";" + group + ";" + stamp: {1, 2, 3},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			line := record{1_500_000_000, "a"}.line()
+			from := &script{log{sample: []byte(line)}, slices.Repeat([]map[string]string{{"f": line}}, 3)}
+			to := &table{random: rand.New(rand.NewPCG(1, 1))}
+			step := following(t, &pb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, stream.Deps{
+				Source: func() (sources.Source, error) { return from, nil },
+				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
+			})()
+			defer step.Close()
+			a := attempt(0, 1)
+			a.Last = func() {}
+			err := step.Run(t.Context(), a, checkpointOf(nil), &bytesOf{})
+			if err != nil || !slices.EqualFunc(to.rows, want, func(r row, n int) bool { return r.N == n }) {
+				t.Errorf("%s: got %v, want %v: %v", query, to.rows, want, err)
+			}
+		})
+	}
+}

@@ -332,6 +332,10 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	}
 	links, last := b.tap.insert(stage.links)
 	b.describe(files, reads)
+	if job.GetStage().GetCut().GetSerial() {
+		early := &earlyWriter{writer: out, drop: func(o *pb.Output) { exchange.Drop(ctx, r.Store, o) }}
+		out, b.attempt.FinishOutput = early, early.finish
+	}
 	in := input(from, lease, job, reads)
 	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
 		err = (&calling{batch: b, source: from}).run(ctx, &stage.futile, links, in, last)

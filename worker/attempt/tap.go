@@ -20,6 +20,32 @@ type writer interface {
 	Abandon()
 }
 
+// earlyWriter is a writer that its step may finish.
+type earlyWriter struct {
+	writer
+	drop     func(*pb.Output)
+	finished *pb.Output // by the step
+}
+
+func (w *earlyWriter) finish() (err error) {
+	w.finished, err = w.writer.Finish()
+	return err
+}
+
+// Finish returns the complete output.
+func (w *earlyWriter) Finish() (*pb.Output, error) {
+	if w.finished != nil {
+		return w.finished, nil
+	}
+	return w.writer.Finish()
+}
+
+// Abandon also deletes a finished output.
+func (w *earlyWriter) Abandon() {
+	w.writer.Abandon()
+	w.drop(w.finished)
+}
+
 // tap counts the records that pass through an output.
 type tap struct {
 	processor.Output

@@ -251,6 +251,8 @@ type Attempt struct {
 	Delivered func(*pb.Counters)
 	// Last reports that the input of a serial stage has ended, so no batch follows.
 	Last func()
+	// FinishOutput stores the output of a serial stage while its step goes on, without further writes. It may be nil.
+	FinishOutput func() error
 	// Executes means that the lease runs slices for a stream's keeper.
 	Executes bool
 	// StartOnly tells a Python function or a warm program to start its process, and to make no call.

@@ -56,9 +56,23 @@ func (k *kept) fits() bool {
 	return k.memory.use(bytes)
 }
 
-// index moves the table's rows into groups, if they are many more than an epoch adds. It does so at most once.
-func (k *kept) index(ctx context.Context, added int64) error {
-	if !k.mayIndex || k.pending || k.rows < largeRows+8*added {
+// place puts the rows where an epoch costs less: into groups if they are many more than it adds, and otherwise
+// into the table. They move back only after large epochs have cost more than moving twice.
+func (k *kept) place(ctx context.Context, added int64) error {
+	if k.rows >= largeRows+8*added {
+		k.bulk = 0
+		return k.index(ctx)
+	}
+	if k.bulk += added; k.groups == nil || k.bulk < 2*k.rows {
+		return nil
+	}
+	k.mayIndex = true
+	return k.unindex(ctx)
+}
+
+// index moves the table's rows into groups. If they don't fit, it never tries again.
+func (k *kept) index(ctx context.Context) error {
+	if !k.mayIndex || k.pending {
 		return nil
 	}
 	k.mayIndex = false

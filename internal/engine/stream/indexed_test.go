@@ -9,6 +9,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"reflect"
+	"slices"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -155,6 +156,23 @@ func TestAnEpochVisitsFewRows(t *testing.T) {
 	}
 	if s.groups.Visited > 10*changed*epochs || s.rows != keys {
 		t.Errorf("%d rows were visited, and %d are kept", s.groups.Visited, s.rows)
+	}
+}
+
+func TestLargeEpochsLeaveTheIndex(t *testing.T) {
+	AlwaysLarge(t)
+	largeRows = 10
+	s := newSums(t, "BIGINT", true)
+	for epoch, c := range []struct {
+		changed int
+		indexed bool
+	}{{100, false}, {1, true}, {100, true}, {100, false}, {100, false}, {1, true}} {
+		s.change("SELECT 0 AS w, range AS k, (range = 0)::INT AS n FROM range(%d)", c.changed)
+		totals := s.take()
+		counted := slices.ContainsFunc(totals, func(row []string) bool { return row[2] == fmt.Sprint(epoch+1) })
+		if indexed := s.groups != nil; indexed != c.indexed || len(totals) != c.changed || !counted {
+			t.Fatalf("epoch %d: indexed is %t, with the totals %v", epoch, indexed, totals)
+		}
 	}
 }
 

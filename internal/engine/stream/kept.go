@@ -30,6 +30,7 @@ type kept struct {
 	groups   *keyed.Groups // if not nil, it has the rows and the pending keys in place of the tables
 	mayIndex bool          // the rows may move into groups
 	credit   int64         // how many rows of groups may be combined
+	bulk     int64         // rows that consecutive large epochs have added to groups
 	seen     *keyed.Seen   // the keys of DISTINCT; nil without it
 	memory   allowance     // for groups and seen
 }
@@ -79,7 +80,7 @@ func (k *kept) addRows(ctx context.Context, batches []arrow.RecordBatch, pending
 	for _, batch := range batches {
 		rows += batch.NumRows()
 	}
-	if err := k.index(ctx, rows); err != nil || rows == 0 {
+	if err := k.place(ctx, rows); err != nil || rows == 0 {
 		return err
 	}
 	if pending {

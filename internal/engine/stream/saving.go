@@ -90,9 +90,14 @@ func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 	if err != nil {
 		return err
 	}
-	written := make(chan error, 1)
+	written, finish := make(chan error, 1), l.a.FinishOutput
 	go func() {
-		written <- chain.Caught(func() error { return write(to) })
+		written <- chain.Caught(func() error {
+			if err := write(to); err != nil || finish == nil {
+				return err
+			}
+			return finish()
+		})
 		l.crew.post(func() {}) // ends the wait
 	}()
 	defer func() { err = cmp.Or(err, <-written) }()

@@ -28,6 +28,11 @@ SELECT count(DISTINCT person) AS n, max(filename) AS f FROM input GROUP BY sessi
 -- plain
 SELECT count(DISTINCT person) AS n, max(filename) AS f FROM input GROUP BY kind = 'bid'
 
+-- equal_keys: rows
+SELECT DISTINCT ON (kind, name, span, [{a: span}], MAP {1: span}, zero, [zero / 0]) kind
+FROM (SELECT kind, ['é', 'E'][price % 2 + 1] COLLATE nocase.noaccent AS name, ['1 day', '24 hours'][price % 2 + 1]::INTERVAL AS span,
+  ['0', '-0'][price % 2 + 1]::DOUBLE AS zero FROM input)
+
 -- limit: refused for a LIMIT write QUALIFY
 SELECT tumbling(ts) AS w, count(*) AS n FROM input GROUP BY w ORDER BY n LIMIT 3
 

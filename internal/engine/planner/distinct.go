@@ -2,6 +2,7 @@ package planner
 
 import (
 	"context"
+	"fmt"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -29,7 +30,7 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 	if b.isOneBatch() {
 		return false, nil
 	}
-	distinct, err := d.Distinct(ctx, b.queries)
+	distinct, err := d.Distinct(ctx, b.queries, b.spec.GetFollow().GetLate().AsDuration())
 	if err != nil || distinct == nil {
 		return false, b.queryError(s, err)
 	} else if b.distinct != nil {
@@ -41,12 +42,13 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 	if w := distinct.Window; w != nil {
 		added := distinct.Columns[len(d.ResultColumns):]
 		b.addTime(&derive.Window{
-			Time: duckdb.NameList(added[:1]), In: duckdb.NameList(added[2:]), Of: w.Of, ReadsClock: w.ReadsClock,
+			Time: duckdb.NameList(added[:1]), In: fmt.Sprintf("%s - %d", duckdb.NameList(added[2:]), distinct.Lingers.Microseconds()),
+			Of: w.Of, ReadsClock: w.ReadsClock,
 			Start: "CAST(NULL AS BIGINT)", // the totals of a later stage stay open
 		})
 	} else {
 		b.plan.Notes = append(b.plan.Notes, "DISTINCT remembers every key, in about 40 bytes each: "+
-			"to forget old keys, add a window, as in DISTINCT ON (id, date_trunc('hour', ts))")
+			"to forget old keys, name the records' time and a limit, as in ORDER BY ts with --late 1h")
 	}
 	b.distinct.before = len(stage.GetSteps())
 	return true, b.answer(distinct.Restore, distinct.Columns, d, "")
@@ -63,6 +65,10 @@ func (b *builder) checkAfterDistinct(w *derive.Window) error {
 	case w == nil:
 	case len(b.open().GetSteps()) > b.distinct.before+1:
 		return processor.Fatal("stage %s: in a stream, a query with a window must directly follow the DISTINCT: move the stages between them before it", b.name)
+	case b.distinct.Lingers > 0:
+		if own.Time != w.Time || w.Kind != pb.WindowKind_WINDOW_KIND_UNSPECIFIED {
+			return processor.Fatal("stage %s: after a DISTINCT with ORDER BY, group by a time_bucket of the same time, or leave out ORDER BY", b.name)
+		}
 	case own != nil && (own.Of != w.Of || own.In != w.In):
 		return processor.Fatal("stage %s: a stream has only one window: write the same one in the DISTINCT, or none", b.name)
 	}

@@ -46,6 +46,8 @@ func (l *lease) admit(rows []arrow.RecordBatch) error {
 // firstRows returns the rows whose keys are new, and remembers these keys.
 func (k *keeper) firstRows(batches []arrow.RecordBatch) (first streaming.Results, _ error) {
 	k.kept.seen.Drop(int64(k.Ended)) // later rows of closed windows are late
+	// With ORDER BY, a key's windows are this long. Otherwise the key includes its window, and is in no other.
+	distance := k.clock.Late.Microseconds()
 	for _, batch := range batches {
 		keys, starts := k.keyColumns(batch)
 		if keys == nil || starts == nil {
@@ -57,7 +59,7 @@ func (k *keeper) firstRows(batches []arrow.RecordBatch) (first streaming.Results
 			if starts.IsValid(int(i)) {
 				start = starts.Value(int(i))
 			}
-			if !k.kept.seen.Add(start, keys.Value(int(i))) {
+			if !k.kept.seen.Add(start, distance, keys.Value(int(i))) {
 				continue
 			}
 			if len(runs) == 0 || runs[len(runs)-1][1] < i {
@@ -75,8 +77,8 @@ func (k *keeper) firstRows(batches []arrow.RecordBatch) (first streaming.Results
 		first.Records = append(first.Records, picked)
 	}
 	if !k.kept.fits() && k.kept.groups == nil { // groups make room at their next change
-		return first, processor.Fatal("the %d keys of DISTINCT don't fit into memory: add a window or shorten it, "+
-			"as in DISTINCT ON (id, date_trunc('hour', ts)), or raise --max-memory", k.kept.seen.Size().Rows)
+		return first, processor.Fatal("the %d keys of DISTINCT don't fit into memory: forget them sooner, "+
+			"as in ORDER BY ts with --late 10m, or raise --max-memory", k.kept.seen.Size().Rows)
 	}
 	return first, nil
 }

@@ -61,3 +61,33 @@ func TestDistinct(t *testing.T) {
 		})
 	}
 }
+
+// With ORDER BY, a key is remembered across the bounds of windows and across replays, and passes again after a gap.
+func TestDistinctWithinLate(t *testing.T) {
+	longtest.Skip(t)
+	const distinct = "SELECT DISTINCT ON (key) * FROM input ORDER BY ts;"
+	for seed, next := range []string{
+		"SELECT ts AS t, key, 1 AS n FROM input",
+		"SELECT min(ts) AS t, key, count(*) AS n FROM input GROUP BY key, time_bucket(INTERVAL '3 s', ts)",
+	} {
+		from, want := &log{fragments: map[string][]record{}}, map[row]int{}
+		for i := range 60 {
+			at := 1_500_000_000 + i
+			first := record{at, fmt.Sprint("k", i%20)}
+			from.fragments["f"] = append(from.fragments["f"], first)
+			want[row{T: time.Unix(int64(at), 0).UTC().Format(time.DateTime), Key: first.key, N: 1}]++
+			if i >= 9 { // 5 s after its first row, and 4 s out of order
+				from.fragments["f"] = append(from.fragments["f"], record{at - 4, fmt.Sprint("k", (i-9)%20)})
+			}
+		}
+		to := &table{random: rand.New(rand.NewPCG(uint64(seed), 11)), fails: 0.3}
+		follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour), Late: durationpb.New(5 * time.Second)}
+		late, got := play(t, distinct+next, follow, &turns{log: from, ends: true}, from, to), map[row]int{}
+		for _, written := range to.rows {
+			got[written]++
+		}
+		if late > 0 || !maps.Equal(got, want) {
+			t.Errorf("%s: %d are late; got %v, want %v", next, late, got, want)
+		}
+	}
+}

@@ -70,7 +70,14 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 		if m.Window == k.Window {
 			to.Ended = m.Ended
 		}
-		if !hasSessions(k.plan) { // an open session may have begun at any time
+		switch {
+		case hasSessions(k.plan): // an open session may have begun at any time
+		case k.plan.GetDistinct() != nil: // keys may outlast their window
+			if start, err = k.kept.window(ctx, int64(to.Ended.Add(-2*k.clock.Late))); err != nil {
+				return err
+			}
+			k.Since = max(k.Since, clock.Micros(start))
+		default:
 			k.Since = max(k.Since, to.Ended)
 		}
 	}

@@ -39,3 +39,17 @@ func (p *Plan) Rescans(table int) bool {
 		return first >= 0 && slices.ContainsFunc(o.children[first+1:], scans)
 	})
 }
+
+// Normalizers returns the functions through which a SELECT DISTINCT compares its columns, by the column's index and
+// outermost first. They apply collations, for example.
+func (p *Plan) Normalizers() map[int][]string {
+	all := map[int][]string{}
+	for _, e := range objects(p.root.node, "distinct_targets") {
+		var functions []string
+		for ; len(objects(e, "children")) == 1; e = objects(e, "children")[0] {
+			functions = append(functions, text(e, "name"))
+		}
+		all[number(e["index"])] = functions
+	}
+	return all
+}

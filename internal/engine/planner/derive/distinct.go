@@ -5,27 +5,33 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // Distinct is a SELECT DISTINCT, with or without ON, as a stream runs it: the first row of each key passes.
 type Distinct struct {
 	// Keyed is the query without DISTINCT. Three columns follow its own: the record's time, the key as bytes,
-	// and the start of the key's window. Both times are NULL without a window.
+	// and the start of the key's window plus Lingers. Both times are NULL without a window.
 	Keyed string
 	// Columns are those of Keyed, with distinct names. Arrow carries their values unchanged.
 	Columns []*pb.Column
 	// Restore makes the query's answer from the rows of Keyed.
 	Restore string
-	// Window is the first key that is a time bucket; nil if there is none.
+	// Window is the first key that is a time bucket, or else a bucket of the time in ORDER BY; nil without both.
 	Window *Window
+	// Lingers is how much longer than its window a key is kept, because it also counts in the next window.
+	// It is 0 if the window is a part of the key.
+	Lingers time.Duration
 }
 
-// Distinct returns nil unless a query would treat each record independently without its DISTINCT.
-func (of *Derivation) Distinct(ctx context.Context, q Querier) (*Distinct, error) {
+// Distinct returns nil unless a query would treat each record independently without its DISTINCT. Late is
+// the job's follow.late, or 0.
+func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duration) (*Distinct, error) {
 	root, err := parseOne(ctx, q, of.tree)
 	modifiers := nodes(root, "modifiers")
 	if err != nil || len(modifiers) == 0 || kind(modifiers[0]) != "DISTINCT_MODIFIER" {
@@ -33,29 +39,37 @@ func (of *Derivation) Distinct(ctx context.Context, q Querier) (*Distinct, error
 	}
 	d := &deriver{q: q, columns: of.BatchColumns}
 	root["modifiers"] = []any{}
-	switch independent := d.isIndependent(ctx, root); {
-	case !independent, len(modifiers) > 1 && of.Groups != nil:
+	if !d.isIndependent(ctx, root) || len(modifiers) > 1 && of.Groups != nil {
 		return nil, ctx.Err()
-	case len(modifiers) > 1:
-		return nil, refuse("in a stream, DISTINCT writes the first row of each key as it arrives: leave out ORDER BY and LIMIT; " +
-			"for the latest value of each key, use GROUP BY with arg_max")
 	}
 	base, err := d.describe(ctx, prependWith(selectNode([]any{star()}, child(root, "from_table")), withQueries(root)), d.columns)
 	if err != nil {
 		return nil, err
 	}
-	keys := findDistinctKeys(newScope(root, base), nodes(modifiers[0], "distinct_on_targets"), of.ResultColumns)
-	out := &Distinct{}
-	times := []string{"NULL", "NULL"}
-	if i := slices.IndexFunc(keys.resolved, isBucket); i >= 0 {
-		if out.Window, err = (&deriver{q: q, columns: base}).window(ctx, keys.resolved[i], -1, bound.Keyed{}); err != nil {
-			return nil, err
-		} else if out.Window != nil {
-			times = []string{out.Window.Time, out.Window.In}
+	s, terms := newScope(root, base), nodes(modifiers[0], "distinct_on_targets")
+	if len(terms) == 0 {
+		for i := range of.ResultColumns {
+			terms = append(terms, integer(i+1))
 		}
 	}
-	for _, time := range times {
-		e, err := expression(ctx, q, "CAST("+time+" AS BIGINT)")
+	keys := findDistinctKeys(s, terms, of.ResultColumns)
+	out, from := &Distinct{}, &deriver{q: q, columns: base}
+	if len(modifiers) > 1 {
+		order := findDistinctKeys(s, ascendingTerm(modifiers[1:]), of.ResultColumns)
+		out.Lingers = 2 * late
+		out.Window, err = from.windowOfOrder(ctx, order.resolved, late)
+	} else if i := slices.IndexFunc(keys.resolved, isBucket); i >= 0 {
+		out.Window, err = from.window(ctx, keys.resolved[i], -1, bound.Keyed{})
+	}
+	if err != nil {
+		return nil, err
+	}
+	times := []string{"NULL", "NULL"}
+	if out.Window != nil {
+		times = []string{out.Window.Time, fmt.Sprintf("%s + %d", out.Window.In, out.Lingers.Microseconds())}
+	}
+	for _, at := range times {
+		e, err := expression(ctx, q, "CAST("+at+" AS BIGINT)")
 		if err != nil {
 			return nil, err
 		}
@@ -69,7 +83,81 @@ func (of *Derivation) Distinct(ctx context.Context, q Querier) (*Distinct, error
 	if err != nil {
 		return nil, err
 	}
-	return out, out.write(rows, of.ResultColumns, keys)
+	key, err := d.keyBytes(ctx, root, keys.columns, len(of.ResultColumns))
+	if err != nil {
+		return nil, err
+	}
+	return out, out.write(rows, of.ResultColumns, len(keys.added), key)
+}
+
+// ascendingTerm returns the term of some modifiers, if they are only an ascending ORDER BY with one term.
+func ascendingTerm(modifiers []node) []node {
+	orders := nodes(modifiers[0], "orders")
+	if len(modifiers) > 1 || len(orders) != 1 || kind(orders[0]) == "DESCENDING" {
+		return nil
+	}
+	return []node{child(orders[0], "expression")}
+}
+
+// windowOfOrder returns windows of some length over the term of an ORDER BY, which must be a time.
+func (d *deriver) windowOfOrder(ctx context.Context, terms []node, length time.Duration) (*Window, error) {
+	if len(terms) == 1 && length >= time.Microsecond {
+		bucket, err := expression(ctx, d.q, fmt.Sprintf("time_bucket(to_microseconds(%d), ts)", length.Microseconds()))
+		if err != nil {
+			return nil, err
+		}
+		list(bucket, "children")[timeArgument] = terms[0]
+		if w, err := d.window(ctx, bucket, -1, bound.Keyed{}); w != nil || err != nil {
+			return w, err
+		}
+	}
+	return nil, refuse("in a stream, DISTINCT writes the first row of each key as it arrives: leave out ORDER BY and LIMIT, " +
+		"or order by the records' time and give --late to forget older keys; for the latest value of each key, use GROUP BY with arg_max")
+}
+
+// keyBytes returns an expression that is equal for the rows of a query that DISTINCT takes as equal in some
+// columns. These have the names of rowName.
+func (d *deriver) keyBytes(ctx context.Context, root node, keys []int, shown int) (string, error) {
+	columns, err := d.describe(ctx, root, d.columns)
+	if err != nil {
+		return "", err
+	}
+	distinct := selectNode([]any{star()}, subqueryRef(copyOf(root), "made"))
+	distinct["modifiers"] = []any{node{"type": "DISTINCT_MODIFIER", "distinct_on_targets": []any{}}}
+	plan, err := d.boundPlan(ctx, distinct)
+	if err != nil {
+		return "", err
+	}
+	var arguments []string
+	functions := plan.Normalizers()
+	for _, at := range keys {
+		value := withEqualIntervals(rowName(at, shown), columns[at].GetType())
+		for _, function := range slices.Backward(functions[at]) {
+			value = quote(function) + "(" + value + ")"
+		}
+		arguments = append(arguments, value, "'ASC NULLS LAST'")
+	}
+	return SortKey(arguments...), nil
+}
+
+// withEqualIntervals gives equal intervals one form, at any depth of a value.
+func withEqualIntervals(value, typ string) string {
+	switch n := reader.ParseNested(typ); {
+	case typ == "INTERVAL":
+		return normalizers[typ] + "(" + value + ")"
+	case n.Kind == "" || !strings.Contains(typ, "INTERVAL"):
+		return value
+	case n.Kind == "LIST":
+		return fmt.Sprintf("list_transform(%s, lambda e: %s)", value, withEqualIntervals("e", n.Types[0]))
+	case n.Kind == "MAP":
+		return withEqualIntervals("map_entries("+value+")", fmt.Sprintf("STRUCT(k %s, v %s)[]", n.Types[0], n.Types[1]))
+	default:
+		fields := []string{value + " IS NULL"}
+		for i, part := range n.Types {
+			fields = append(fields, withEqualIntervals(fmt.Sprintf("struct_extract_at(%s, %d)", value, i+1), part))
+		}
+		return "row(" + strings.Join(fields, ", ") + ")"
+	}
 }
 
 // isIndependent reports whether a query treats each record independently.
@@ -87,11 +175,6 @@ type distinctKeys struct {
 
 // findDistinctKeys reads the terms of ON like those of ORDER BY: a number or a name may mean a column of the answer.
 func findDistinctKeys(s *scope, terms []node, result []*pb.Column) (keys distinctKeys) {
-	if len(terms) == 0 {
-		for i := range result {
-			terms = append(terms, integer(i+1))
-		}
-	}
 	for _, term := range terms {
 		at := -1
 		if class(term) == "CONSTANT" {
@@ -112,6 +195,8 @@ func findDistinctKeys(s *scope, terms []node, result []*pb.Column) (keys distinc
 			keys.resolved = append(keys.resolved, s.item(at))
 		} else if item, named := s.aliases[fold(result[at].GetName())]; named { // a star has shifted the items
 			keys.resolved = append(keys.resolved, s.item(item))
+		} else if s.base[plainName(term)] {
+			keys.resolved = append(keys.resolved, term)
 		}
 		keys.columns = append(keys.columns, at)
 	}
@@ -119,18 +204,14 @@ func findDistinctKeys(s *scope, terms []node, result []*pb.Column) (keys distinc
 }
 
 // write sets the queries. Rows selects the answer's columns and the added items, of which the last two are times.
-func (out *Distinct) write(rows string, result []*pb.Column, keys distinctKeys) (err error) {
+func (out *Distinct) write(rows string, result []*pb.Column, added int, key string) (err error) {
 	n := len(result)
-	names := make([]string, n+len(keys.added))
+	names := make([]string, n+added)
 	for i := range names {
 		names[i] = rowName(i, n)
 	}
-	terms := []string{"'', 'ASC NULLS LAST'"} // without a text, a short sort key is a BIGINT
-	for _, at := range keys.columns {
-		terms = append(terms, names[at]+", 'ASC NULLS LAST'")
-	}
-	keyed := fmt.Sprintf("SELECT %s, %s, create_sort_key(%s), %s FROM (%s) AS made(%s)",
-		strings.Join(names[:n], ", "), names[len(names)-2], strings.Join(terms, ", "), names[len(names)-1], rows, strings.Join(names, ", "))
+	keyed := fmt.Sprintf("SELECT %s, %s, %s, %s FROM (%s) AS made(%s)",
+		strings.Join(names[:n], ", "), names[len(names)-2], key, names[len(names)-1], rows, strings.Join(names, ", "))
 	columns := distinctNames(append(slices.Clone(result),
 		&pb.Column{Name: "__key_time", Type: "BIGINT"}, &pb.Column{Name: "__key", Type: "BLOB"}, &pb.Column{Name: "__key_window", Type: "BIGINT"}))
 	if out.Columns, err = wired(columns); err != nil {

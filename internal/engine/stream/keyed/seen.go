@@ -20,10 +20,19 @@ type Seen struct{ windows windows }
 // NewSeen returns an empty set.
 func NewSeen() *Seen { return &Seen{windows{}} }
 
-// Add adds a key, and reports whether it is new in its window.
-func (s *Seen) Add(start int64, key []byte) bool {
-	digest := sha256.Sum256(key)
-	return s.add(start, digest[:digestBytes])
+// Add adds a key, and reports whether it is new in its window, and in the two that start a distance away.
+func (s *Seen) Add(start, distance int64, key []byte) bool {
+	sum := sha256.Sum256(key)
+	digest := sum[:digestBytes]
+	if !s.add(start, digest) {
+		return false
+	}
+	return distance == 0 || start == Forever || !s.has(start-distance, digest) && !s.has(start+distance, digest)
+}
+
+func (s *Seen) has(start int64, digest []byte) bool {
+	w := s.windows[start]
+	return w != nil && bytes.Contains(w.buckets[bucketOf(maphash.Bytes(seed, digest))], digest)
 }
 
 func (s *Seen) add(start int64, digest []byte) bool {

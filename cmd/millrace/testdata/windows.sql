@@ -56,3 +56,6 @@ SELECT count(*) FROM input GROUP BY time_buckets('10 s', '1 minute', ts)
 
 -- months: refused without months
 SELECT count(*) FROM input GROUP BY session_start('1 month', ts)
+
+-- text: refused --types 'ts TIMESTAMP'
+SELECT count(*) FROM input GROUP BY hopping(url)

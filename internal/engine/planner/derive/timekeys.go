@@ -18,7 +18,7 @@ const (
 	sessionKey = "session_start"
 )
 
-const misplacedTimeKey = " must be a key of a GROUP BY, over an input whose columns are known or declared (--columns)"
+const misplacedTimeKey = " must be a key of a GROUP BY, over an input whose columns are known or declared (--columns). "
 
 // Macros has the definitions of the time keys, by name. They expand to placeholders that have the key's type
 // and read its columns, so that the query binds. A placeholder fails if it runs.
@@ -27,9 +27,11 @@ var Macros = map[string]string{
 	sessionKey: placeholder(sessionKey, "gap INTERVAL", "gap"),
 }
 
+// placeholder calls time_bucket only to get a clear error for a time of the wrong type.
 func placeholder(name, parameters, lengths string) string {
-	return fmt.Sprintf("CREATE MACRO IF NOT EXISTS %s(%s, ts) AS CASE WHEN CAST(concat_ws(' ', %s, %s) AS BOOLEAN) THEN ts + to_seconds(0) END",
-		name, parameters, quoteText(name+misplacedTimeKey), lengths)
+	return fmt.Sprintf("CREATE MACRO IF NOT EXISTS %s(%s, ts) AS "+
+		"CASE WHEN CAST(concat(time_bucket(to_seconds(1), ts), %s, %s) AS BOOLEAN) THEN ts + to_seconds(0) END",
+		name, parameters, quoteText(": "+name+misplacedTimeKey), lengths)
 }
 
 // readTimeKey returns the parts of a placeholder; no name for another node.
@@ -46,7 +48,7 @@ func readTimeKey(n node) (name string, lengths []node, time node) {
 	if !found {
 		return "", nil, nil
 	}
-	return name, arguments[2:], child(checks[0], "then_expr")
+	return strings.TrimPrefix(name, ": "), arguments[2:], child(checks[0], "then_expr")
 }
 
 func isTimeKey(n node) bool {

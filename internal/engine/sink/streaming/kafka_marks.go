@@ -34,6 +34,17 @@ func createMarks(ctx context.Context, admin *kadm.Client) (err error) {
 	return err
 }
 
+// partitioner sends marks to partition 0, since an operator may have created their topic with several.
+type partitioner struct{}
+
+// ForTopic returns the client's default for results, which hashes keys as Java's client does.
+func (partitioner) ForTopic(topic string) kgo.TopicPartitioner {
+	if topic == marks {
+		return kgo.ManualPartitioner().ForTopic(topic)
+	}
+	return kgo.UniformBytesPartitioner(64<<10, true, true, nil).ForTopic(topic)
+}
+
 // markMessages returns the chunks of the base if it has changed, and then the head.
 func (k *Kafka) markMessages(head, base []byte) (messages []*kgo.Record) {
 	last, changed := &kgo.Record{Topic: marks, Key: []byte(k.Job), Value: head}, !bytes.Equal(base, k.base)

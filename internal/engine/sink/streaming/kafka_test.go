@@ -53,6 +53,17 @@ func TestKafkaKeepsLargeMarks(t *testing.T) {
 	})
 }
 
+func TestKafkaFindsMarksInATopicOfSeveralPartitions(t *testing.T) {
+	withKafka(t, func(t *testing.T, to *Kafka) {
+		_, err := kadm.NewClient(to.clients[0]).CreatePartitions(t.Context(), 10, marks)
+		check(t, err)
+		check(t, to.Commit(t.Context(), texts("a"), []byte("1")))
+		if mark, err := to.Last(t.Context()); string(mark) != "1" {
+			t.Errorf("got the mark %q, want 1: %v", mark, err)
+		}
+	})
+}
+
 func TestKafkaFindsMarksBehindOpenTransactions(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Kafka) {
 		other, err := kafka.Connect(t.Context(), nil, to.To, kgo.TransactionalID("other"))

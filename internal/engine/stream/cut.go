@@ -74,6 +74,15 @@ func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 	return true
 }
 
+// passEmpty moves over input without records, for which no slice is due. It would keep its fragments from
+// being idle.
+func (k *keeper) passEmpty() {
+	if k.crew.queue.Len() == 0 {
+		k.pass(k.buffer.TakeEmpty())
+		k.buffer.SetProcessed(k.Positions)
+	}
+}
+
 // learn notes how long the steps took for a slice.
 func (k *keeper) learn(bytes int64, took time.Duration) {
 	k.slices.Learn(bytes, took)

@@ -23,6 +23,7 @@ func (l *lease) follow() (ended bool, err error) {
 			return false, err
 		}
 		size, _, ended, failure := l.buffer.Waiting()
+		l.passEmpty()
 		if err := l.reportLost(); err != nil {
 			return false, err
 		}

@@ -3,6 +3,8 @@
 package stream_test
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -22,6 +24,40 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
+func mustPass(t *testing.T, err error) {
+	if t.Helper(); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// withTopic runs a test in virtual time, with a topic of one partition.
+func withTopic(t *testing.T, test func(*testing.T, *pb.Kafka, *kgo.Client)) {
+	synctest.Test(t, func(t *testing.T) {
+		network, dial := &kfake.VirtualNetwork{}, kafka.Dial
+		broker, err := kfake.NewCluster(kfake.Ports(9092), kfake.ListenFn(network.Listen), kfake.SeedTopics(1, "t"))
+		mustPass(t, err)
+		defer broker.Close()
+		kafka.Dial = network.DialContext
+		defer func() { kafka.Dial = dial }()
+		topic := &pb.Kafka{Brokers: broker.ListenAddrs(), Topics: []string{"t"}, Group: "g"}
+		client, err := kafka.Connect(t.Context(), nil, topic, kgo.DefaultProduceTopic("t"))
+		mustPass(t, err)
+		defer client.Close()
+		test(t, topic, client)
+	})
+}
+
+// followLines plans a query over a topic of text.
+func followLines(t *testing.T, query string, from *sources.Kafka, to streaming.Sink) func() processor.Step {
+	job := &pb.JobContext{JobId: "job", Spec: &pb.JobSpec{Source: &pb.Source{Kafka: from.Of, Format: pb.Format_FORMAT_LINES}}}
+	return following(t, job, query, &pb.Follow{}, from, stream.Deps{
+		Source: func() (sources.Source, error) { return from, nil },
+		Sink:   func() (streaming.Sink, error) { return to, nil },
+	})
+}
+
+func reliableWriter() *writer { return &writer{table: &table{random: rand.New(rand.NewPCG(1, 1))}} }
+
 // The third of four messages breaks each query.
 func TestMessagesOfSeveralLines(t *testing.T) {
 	const number = "split_part(line, chr(10), 2)::INT"
@@ -29,34 +65,15 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 		"SELECT kafka_headers['h'] AS t, kafka_key AS key, " + number + " + kafka_offset AS n FROM input":                                   "[{v k 10} {v k 21} {v k 43}]",
 		"SELECT time_bucket(INTERVAL '1 minute', kafka_time) AS t, kafka_key AS key, sum(" + number + ")::INT AS n FROM input GROUP BY ALL": "[{1970-01-01 00:01:00+00 k 70}]",
 	} {
-		synctest.Test(t, func(t *testing.T) {
-			must := func(err error) {
-				if t.Helper(); err != nil {
-					t.Fatal(err)
-				}
-			}
-			network, dial := &kfake.VirtualNetwork{}, kafka.Dial
-			broker, err := kfake.NewCluster(kfake.Ports(9092), kfake.ListenFn(network.Listen), kfake.SeedTopics(1, "t"))
-			must(err)
-			defer broker.Close()
-			kafka.Dial = network.DialContext
-			defer func() { kafka.Dial = dial }()
-			topic := &pb.Kafka{Brokers: broker.ListenAddrs(), Topics: []string{"t"}, Group: "g"}
-			client, err := kafka.Connect(t.Context(), nil, topic)
-			must(err)
-			defer client.Close()
+		withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {
 			for _, value := range []string{"a\n10", "b\n20\n", "c\nx\ny", "d\n40"} {
 				m := &kgo.Record{Topic: "t", Key: []byte("k"), Value: []byte(value), Timestamp: time.Unix(61, 0)}
 				m.Headers = []kgo.RecordHeader{{Key: "h", Value: []byte("v")}}
-				must(client.ProduceSync(t.Context(), m).FirstErr())
+				mustPass(t, client.ProduceSync(t.Context(), m).FirstErr())
 			}
 
-			from, to := &sources.Kafka{Of: topic, Ends: true}, &table{random: rand.New(rand.NewPCG(1, 1))}
-			job := &pb.JobContext{JobId: "job", Spec: &pb.JobSpec{Source: &pb.Source{Kafka: topic, Format: pb.Format_FORMAT_LINES}}}
-			step := following(t, job, query, &pb.Follow{}, from, stream.Deps{
-				Source: func() (sources.Source, error) { return from, nil },
-				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
-			})()
+			to := reliableWriter()
+			step := followLines(t, query, &sources.Kafka{Of: topic, Ends: true}, to)()
 			defer step.Close()
 			a, bad := attempt(0, 1), []string{}
 			a.Last, a.MaySkip = func() {}, true
@@ -64,7 +81,7 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 				bad = append(bad, fmt.Sprintf("%d %s", r.Offset, r.Record))
 				return nil
 			}
-			must(step.Run(t.Context(), a, checkpointOf(nil), &bytesOf{}))
+			mustPass(t, step.Run(t.Context(), a, checkpointOf(nil), &bytesOf{}))
 			if fmt.Sprint(to.rows) != want || !slices.Equal(bad, []string{"2 c\nx\ny"}) {
 				t.Errorf("got %v and the bad records %q, want %s and the third message", to.rows, bad, want)
 			}
@@ -74,4 +91,48 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 			}
 		})
 	}
+}
+
+// deadly is a sink that ends its keeper after each commit.
+type deadly struct{ *writer }
+
+func (d deadly) Commit(ctx context.Context, r *streaming.Results, mark []byte) error {
+	return cmp.Or(d.writer.Commit(ctx, r, mark), errBroken)
+}
+
+// A keeper's first slice may have one byte, so each keeper commits one whole message.
+func TestAKillAfterEachMessage(t *testing.T) {
+	withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {
+		var messages []*kgo.Record
+		var want []row
+		for i, value := range []string{"a\nb", "\n\nc\n", "d", "e\r\nf\ng"} {
+			messages, want = append(messages, kgo.StringRecord(value)), append(want, row{Key: value, N: i})
+		}
+		mustPass(t, client.ProduceSync(t.Context(), messages...).FirstErr())
+		to := reliableWriter()
+		again := followLines(t, "SELECT line AS key, kafka_offset AS n FROM input", &sources.Kafka{Of: topic, Ends: true}, deadly{to})
+		for i := range len(want) + 1 {
+			step := stream.WithCrew(again(), &slowCopy{})
+			err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{})
+			mustPass(t, step.Close())
+			if ended := err == nil; ended != (i == len(want)) || !slices.Equal(to.rows, want[:min(i+1, len(want))]) {
+				t.Fatalf("keeper %d left %+v: %v", i, to.rows, err)
+			}
+		}
+	})
+}
+
+func TestATombstoneHoldsNoWindowOpen(t *testing.T) {
+	withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {
+		mustPass(t, client.ProduceSync(t.Context(), kgo.StringRecord("a")).FirstErr())
+		to := reliableWriter()
+		step := followLines(t, "SELECT time_bucket(INTERVAL '1 s', kafka_time) AS t, count(*) AS n FROM input GROUP BY t", &sources.Kafka{Of: topic}, to)()
+		defer step.Close()
+		time.AfterFunc(2*time.Second, func() { client.Produce(t.Context(), &kgo.Record{}, nil) })
+		mustPass(t, step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{}))
+		offsets, err := kadm.NewClient(client).FetchOffsets(t.Context(), "g")
+		if got, _ := offsets.Lookup("t", 0); len(to.rows) != 1 || got.At != 2 {
+			t.Errorf("got %v and the offset %d, want one window and 2: %v", to.rows, got.At, err)
+		}
+	})
 }

@@ -128,6 +128,7 @@ type Buffer struct {
 	lock      sync.Mutex
 	pieces    []Piece
 	bytes     int64
+	envelopes int64                // their bytes also take room
 	fragments map[string]time.Time // since when each has had nothing to read; zero if it has
 	heard     time.Time            // see Hear
 	unread    map[string]int64     // see setUnread
@@ -187,14 +188,14 @@ func (b *Buffer) put(p Piece) bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.fragments[p.Fragment] = time.Time{} // also while the piece waits for room
-	if b.bytes > 0 && b.bytes+p.size() > b.Most && !b.starved {
+	if b.bytes > 0 && b.bytes+b.envelopes+p.size() > b.Most && !b.starved {
 		return false
 	}
 	if b.starved {
 		b.starved = false
 		signal(b.news)
 	}
-	b.bytes += p.size()
+	b.bytes, b.envelopes = b.bytes+p.size(), b.envelopes+p.envelopeBytes()
 	if !b.flow.measured {
 		b.flow.arrived += float64(p.size())
 	}
@@ -347,7 +348,7 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 	rest := b.pieces
 	for full := false; len(rest) > 0 && !full; {
 		p := rest[0]
-		if len(taken) > 0 && size+p.size() > most || p.Came.After(before) {
+		if size > 0 && size+p.size() > most || p.Came.After(before) {
 			break
 		}
 		rest[0], rest = Piece{}, rest[1:]
@@ -365,6 +366,7 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 			p, left, full = head, append(left, tail), true
 		}
 		taken, left, size = append(taken, p), append(left, tails...), size+p.size()
+		b.envelopes -= p.envelopeBytes()
 	}
 	if b.pieces = rest; len(left) > 0 {
 		b.pieces = append(left, rest...)
@@ -375,6 +377,17 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 		signal(b.news)
 	}
 	return together(taken)
+}
+
+// TakeEmpty removes the pieces if none has a record. Such pieces only move positions, as over a tombstone or
+// the end of a transaction.
+func (b *Buffer) TakeEmpty() (taken []Piece) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	if b.bytes == 0 {
+		taken, b.pieces = b.pieces, nil
+	}
+	return taken
 }
 
 // together joins consecutive pieces of each fragment, since each piece costs the steps time.

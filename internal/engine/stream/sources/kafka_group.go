@@ -39,17 +39,12 @@ func (b *Buffer) trackProcessed(fragment string, from int64) {
 }
 
 // processedPositions returns nil before the first call of SetProcessed, because the job may only be preparing to
-// replace another. Pieces without records, such as the end of a transaction, need no processing.
+// replace another.
 func (b *Buffer) processedPositions() Positions {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	if !b.writes {
 		return nil
-	}
-	for _, p := range b.pieces {
-		if at, tracked := b.processed[p.Fragment]; tracked && at == p.From && p.size() == 0 {
-			b.processed[p.Fragment] = p.To
-		}
 	}
 	return maps.Clone(b.processed)
 }

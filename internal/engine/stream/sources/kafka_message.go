@@ -37,6 +37,14 @@ func (r *consumer) add(p *Piece, m *kgo.Record) {
 	p.Text, p.Ends = append(append(p.Text, value...), r.text.Newline()), append(p.Ends, end)
 }
 
+// envelopeBytes returns the size of a piece's envelopes.
+func (p *Piece) envelopeBytes() (n int64) {
+	for _, end := range p.Ends {
+		n += int64(len(end.Envelope))
+	}
+	return n
+}
+
 // oneLine replaces line ends by spaces.
 func oneLine(text []byte) []byte {
 	return bytes.ReplaceAll(bytes.ReplaceAll(text, []byte("\n"), []byte(" ")), []byte("\r"), []byte(" "))

@@ -86,7 +86,8 @@ func TestKafkaGap(t *testing.T) {
 	}
 	defer client.Close()
 	admin := kadm.NewClient(client)
-	if _, err := admin.CreateTopic(t.Context(), 1, 1, nil, "t"); err != nil {
+	keep := map[string]*string{"retention.ms": new("-1")} // the messages are from 1970
+	if _, err := admin.CreateTopic(t.Context(), 1, 1, keep, "t"); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 10 {
@@ -104,13 +105,13 @@ func TestKafkaGap(t *testing.T) {
 	if _, err := admin.DeleteRecords(t.Context(), before); err != nil {
 		t.Fatal(err)
 	}
-	from := Positions{"t/0": 2}
-	if err := topic.Run(t.Context(), Text{}, from, NewBuffer()); err == nil || !strings.Contains(err.Error(), "messages 2 to 6 of t/0 were deleted") {
+	from, text := Positions{"t/0": 2}, Text{Dialect: reader.Dialect{MaxRecord: 100}}
+	if err := topic.Run(t.Context(), text, from, NewBuffer()); err == nil || !strings.Contains(err.Error(), "messages 2 to 6 of t/0 were deleted") {
 		t.Errorf("a gap: %v", err)
 	}
 	topic.SkipGaps = true
 	buffer := NewBuffer()
-	if err := topic.Run(t.Context(), Text{}, from, buffer); err != nil {
+	if err := topic.Run(t.Context(), text, from, buffer); err != nil {
 		t.Fatal(err)
 	}
 	got := ""

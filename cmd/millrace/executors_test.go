@@ -65,7 +65,7 @@ func TestStreamsOnManyWorkers(t *testing.T) {
 	faults := streamFaults[:3]
 	if *allStreamFaults {
 		s.follow("rows", "", s.table("rows"))
-		s.follow("files", "", "files: {folder: out, format: json, every: 3s}")
+		s.follow("files", "", "files: {folder: out, every: 3s}, format: json")
 		faults = streamFaults
 	}
 	for _, fault := range faults {

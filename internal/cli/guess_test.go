@@ -78,9 +78,11 @@ func TestAStreamNotesItsGuessesWhileItRuns(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "AD,Andorra\nAT,Austria\n"})
 	const note = "begins with a header (--csv-header=false"
-	got := w.interrupted(w.command("run", "--follow", "--sql", "FROM input", "a.csv"), note, syscall.SIGINT)
-	if strings.Count(got.stderr, note) != 1 {
-		t.Error(got.stderr)
+	got := w.interrupted(w.command("run", "--follow", "--sql", "SELECT DISTINCT *, now() FROM input", "a.csv"), note, syscall.SIGINT)
+	for _, want := range []string{note, "DISTINCT remembers every key", "now() stays"} {
+		if strings.Count(got.stderr, want) != 1 {
+			t.Error(got.stderr)
+		}
 	}
 }
 

@@ -20,6 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
@@ -268,14 +269,15 @@ func (r *reporter) handle(event *pb.Event) {
 	}
 }
 
-// showGuesses prints a stream's notes about doubtful guesses as soon as it is planned. The summary of
-// a stream may never come.
+// showGuesses prints a stream's notes about doubtful guesses and about its query as soon as it is planned. The
+// summary of a stream may never come.
 func (r *reporter) showGuesses(job *pb.Job) {
 	if r.spec.GetFollow() == nil || r.options.quiet || r.options.explain || r.app.json {
 		return
 	}
 	for _, note := range job.GetNotes() {
-		if strings.HasPrefix(note, api.GuessNotePrefix) && !slices.Contains(r.guesses, note) {
+		warns := strings.HasPrefix(note, api.GuessNotePrefix) || strings.HasPrefix(note, planner.StreamNotePrefix)
+		if warns && !slices.Contains(r.guesses, note) {
 			r.guesses = append(r.guesses, note)
 			fmt.Fprintln(r.bar, view.Plain(note))
 		}

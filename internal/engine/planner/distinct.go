@@ -46,8 +46,8 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 			Of: w.Of, ReadsClock: w.ReadsClock,
 			Start: "CAST(NULL AS BIGINT)", // the totals of a later stage stay open
 		})
-	} else {
-		b.plan.Notes = append(b.plan.Notes, "DISTINCT remembers every key, in about 40 bytes each: "+
+	} else if b.spec.GetFollow().GetUntil() == "" {
+		b.plan.Notes = append(b.plan.Notes, StreamNotePrefix+"DISTINCT remembers every key, in about 40 bytes each: "+
 			"to forget old keys, name the records' time and a limit, as in ORDER BY ts with --late 1h")
 	}
 	b.distinct.before = len(stage.GetSteps())

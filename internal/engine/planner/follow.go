@@ -24,6 +24,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
+// StreamNotePrefix starts a note about a query that behaves differently in a stream.
+const StreamNotePrefix = "in this stream, "
+
 // checkpoints is how many checkpoints a stream may have.
 const checkpoints = 1 << 40
 
@@ -194,7 +197,7 @@ type followed struct {
 // stopClocks leaves the steps so far at the time of planning, because a replay must build the same state.
 func (b *builder) stopClocks() {
 	if len(b.clocked) > 0 && b.spec.GetFollow().GetUntil() == "" {
-		b.plan.Notes = append(b.plan.Notes, "now() stays at the job's start up to stage "+b.name+", which has state: "+
+		b.plan.Notes = append(b.plan.Notes, StreamNotePrefix+"now() stays at the job's start up to the last stage with groups or DISTINCT: "+
 			"use a time in the records, or call now() in a later stage")
 	}
 	b.clocked = nil
@@ -208,7 +211,8 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 			"the stage before must be a query that selects its time_bucket or time_buckets", b.name)
 	case d.Groups == nil:
 		return processor.Fatal("the query needs the complete input (%s), but a stream never ends: "+
-			"each GROUP BY and PARTITION BY needs the same window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT", d.Reason)
+			"each GROUP BY and PARTITION BY needs the same window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT; "+
+			"a DISTINCT before them needs a stage of its own", d.Reason)
 	case d.Groups.Window == nil && d.Kind == derive.One:
 		return processor.Fatal("%s: in a stream, it needs a time window: GROUP BY time_bucket(INTERVAL '1 minute', ts)", d.Reason)
 	}

@@ -44,7 +44,6 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 		b.addTime(&derive.Window{
 			Time: duckdb.NameList(added[:1]), In: fmt.Sprintf("%s - %d", duckdb.NameList(added[2:]), distinct.Lingers.Microseconds()),
 			Of: w.Of, ReadsClock: w.ReadsClock,
-			Start: "CAST(NULL AS BIGINT)", // the totals of a later stage stay open
 		})
 	} else if b.spec.GetFollow().GetUntil() == "" {
 		b.plan.Notes = append(b.plan.Notes, StreamNotePrefix+"DISTINCT remembers every key, in about 40 bytes each: "+

@@ -91,3 +91,24 @@ func TestDistinctWithinLate(t *testing.T) {
 		}
 	}
 }
+
+// A changed query rebuilds its totals from all windows of the DISTINCT, also from the closed ones.
+func TestTotalsAfterDistinctSurviveAnUpdate(t *testing.T) {
+	longtest.Skip(t)
+	const query = "SELECT DISTINCT * FROM input ORDER BY ts; SELECT key, count(%s) AS n FROM input GROUP BY key"
+	from, to := &gradual{log: &log{fragments: map[string][]record{}}, before: someStart + 50}, &table{random: rand.New(rand.NewPCG(1, 9))}
+	for i := range 120 {
+		from.fragments["f"] = append(from.fragments["f"], record{someStart + i/2, "a"})
+	}
+	p := newPlayer(t, &pb.JobContext{JobId: "old"}, fmt.Sprintf(query, "*"), lateBy(time.Second), from, from.log, to)
+	for len(to.rows) == 0 || to.rows[len(to.rows)-1].N < 40 {
+		p.untilWritten(to)
+	}
+	from.before = 0
+	for p = newPlayer(t, &pb.JobContext{JobId: "next", Writer: "old"}, fmt.Sprintf(query, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
+		p.lease()
+	}
+	if last := to.rows[len(to.rows)-1]; last.N != 60 {
+		t.Errorf("got %v, want a total of 60", last)
+	}
+}

@@ -1,7 +1,6 @@
 package stream
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -119,8 +118,7 @@ func (k *kept) unindex(ctx context.Context) error {
 
 // withStarts adds the column that keyed.Groups needs to a query for state rows.
 func (k *kept) withStarts(query string) string {
-	start := cmp.Or(k.plan.GetWindow().GetStart(), "NULL")
-	return fmt.Sprintf("SELECT *, coalesce(%s, %d) FROM (%s)", start, int64(keyed.Forever), query)
+	return fmt.Sprintf("SELECT *, coalesce(%s, %d) FROM (%s)", k.startColumn(), int64(keyed.Forever), query)
 }
 
 // over runs a query that reads rows as `batch`, in the state's types, and adds the starts.

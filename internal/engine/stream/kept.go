@@ -1,6 +1,7 @@
 package stream
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -169,6 +170,12 @@ func (k *kept) number(ctx context.Context, query string, args ...string) (n int6
 	return n, true, err
 }
 
+// startColumn returns the expression for the start of a row's window. Running totals have none, even if a
+// DISTINCT before them has windows.
+func (k *kept) startColumn() string {
+	return cmp.Or(k.plan.GetWindow().GetStart(), "CAST(NULL AS BIGINT)")
+}
+
 // start returns the min or the max of the starts of the kept windows before a time, in microseconds.
 func (k *kept) start(ctx context.Context, extreme string, before int64) (start int64, found bool, err error) {
 	if k.groups != nil {
@@ -178,7 +185,7 @@ func (k *kept) start(ctx context.Context, extreme string, before int64) (start i
 	if err := k.joinSessions(ctx); err != nil {
 		return 0, false, err
 	}
-	return k.number(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, k.plan.GetWindow().GetStart(), before))
+	return k.number(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, k.startColumn(), before))
 }
 
 // windows streams the rows of the windows that start before a time. If groups are pending, it leaves out
@@ -191,7 +198,7 @@ func (k *kept) windows(ctx context.Context, before int64) processor.Records {
 	if k.pending {
 		from = k.from(ofPending)
 	}
-	return k.query(ctx, fmt.Sprintf("FROM (%s) WHERE %s < %d", from, k.plan.GetWindow().GetStart(), before))
+	return k.query(ctx, fmt.Sprintf("FROM (%s) WHERE %s < %d", from, k.startColumn(), before))
 }
 
 // drop removes the windows that start before a time.
@@ -204,7 +211,7 @@ func (k *kept) drop(ctx context.Context, before int64) error {
 	if err := k.joinSessions(ctx); err != nil {
 		return err
 	}
-	return k.replace(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", k.plan.GetWindow().GetStart(), before))
+	return k.replace(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", k.startColumn(), before))
 }
 
 // all streams the whole table.

@@ -72,6 +72,7 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 		}
 		switch {
 		case hasSessions(k.plan): // an open session may have begun at any time
+		case k.hasGroups() && k.plan.GetWindow().GetStart() == "": // the totals after a DISTINCT span its windows
 		case k.plan.GetDistinct() != nil: // keys may outlast their window
 			if start, err = k.kept.window(ctx, int64(to.Ended.Add(-2*k.clock.Late))); err != nil {
 				return err

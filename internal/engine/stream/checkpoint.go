@@ -121,7 +121,7 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	k.progress = *from.head
 	k.Alone = k.Alone && !k.first
 	if k.Clock != nil {
-		k.Clock.Late, k.Clock.Idle = k.clock.Late, k.clock.Idle
+		k.Clock.Late, k.Clock.Idle, k.Clock.Patient = k.clock.Late, k.clock.Idle, k.clock.Patient
 		k.clock = k.Clock
 	}
 	if k.kept == nil {

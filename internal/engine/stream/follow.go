@@ -166,8 +166,11 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 		}
 		e.records, e.bytes, e.late = e.records+got.records, e.bytes+got.bytes, e.late+got.late
 		l.pass(t.slice.pieces)
-		for fragment, high := range got.high {
-			l.clock.See(fragment, high)
+		for _, p := range t.slice.pieces {
+			if high, timed := got.high[p.Fragment]; timed {
+				l.clock.See(p.Fragment, high)
+				l.clock.Written(high, p.Written)
+			}
 		}
 		if got.passed {
 			l.worked.Store(true)

@@ -52,7 +52,8 @@ type keeper struct {
 	age      time.Duration     // of the oldest record of the last epoch
 	waiting  streaming.Results // for the next checkpoint, if the sink gathers results
 
-	recent recent
+	recent     recent
+	stallNoted bool // see noteStall
 
 	distinct  []chain.Link // the steps after a DISTINCT
 	postponed *postponed   // by the last lease; may be nil
@@ -90,6 +91,7 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 	}
 	k.crew, k.own, k.slices.Target = newCrew(k.learn), &ownExecutor{steps: k.stateless}, k.pace.Ceiling
 	k.crew.queue.Speculate = job.GetSpec().GetSpeculate()
+	k.clock.Patient = follow.GetIdle() == nil && follow.GetUntil() == ""
 	maps.Copy(k.Positions, plan.GetStart())
 	if plan.Since != nil {
 		k.Since = clock.Micros(plan.GetSince())
@@ -230,16 +232,21 @@ func (k *keeper) pass(pieces []sources.Piece) {
 	}
 }
 
-// tick tells the clock what the source knows. A fragment with slices in the queue is not idle.
+// tick tells the clock what the source knows.
 func (k *keeper) tick() {
 	heard := k.buffer.Heard() // first, so that the fragments are at least as new
+	k.clock.Update(k.quiet(), heard)
+}
+
+// quiet returns the time since which each fragment has had nothing to read; zero if it has, or has slices in the queue.
+func (k *keeper) quiet() map[string]time.Time {
 	quiet := k.buffer.Fragments()
 	for s := range k.crew.slices {
 		for _, p := range s.pieces {
 			quiet[p.Fragment] = time.Time{}
 		}
 	}
-	k.clock.Update(quiet, heard)
+	return quiet
 }
 
 // idle retries alerts and closes windows by the wall clock, while no records come.

@@ -82,7 +82,7 @@ func (k *keeper) partitions() (list []*pb.StreamPartition) {
 	holder, _ := k.clock.Holds()
 	heard, all := k.buffer.Heard(), k.buffer.Backlogs(holder, reportedPartitions)
 	for _, b := range all {
-		p := &pb.StreamPartition{Name: k.nameOf(b.Fragment), Backlog: b.Size, Idle: !b.Quiet.IsZero() && heard.Sub(b.Quiet) >= k.clock.Idle}
+		p := &pb.StreamPartition{Name: k.nameOf(b.Fragment), Backlog: b.Size, Idle: !b.Quiet.IsZero() && heard.Sub(b.Quiet) >= k.clock.IdleAfter(b.Fragment)}
 		if high, known := k.clock.Highs[b.Fragment]; known {
 			p.EventTime = timestampOf(high)
 		}

@@ -161,7 +161,13 @@ func (r *rig) follow(t *testing.T) (err error) {
 			})
 		}
 		began := time.Now()
-		err = s.Run(ctx, r.attempt(false), processor.Input{}, &streaming.Results{})
+		a, ended := r.attempt(false), false
+		a.Last = func() { ended = true }
+		for in := (processor.Input{}); err == nil && !ended; { // a bad record shortens the lease
+			out := &streaming.Results{}
+			err = s.Run(ctx, a, in, out)
+			in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
+		}
 		r.took = time.Since(began)
 	})
 	return err

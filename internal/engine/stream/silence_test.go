@@ -3,11 +3,14 @@
 package stream_test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
 	"math/rand/v2"
 	"net"
+	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -138,4 +141,59 @@ func TestAWindowThatEndsDuringARunStaysOpen(t *testing.T) {
 			t.Errorf("the runs wrote %q and %q, want nothing and a=2", first, second)
 		}
 	})
+}
+
+// stalling is a replay of two partitions, in which some pause for two minutes in the middle of a window.
+type stalling struct {
+	log
+	stalls string
+	came   time.Time // of each message; zero for the current time
+}
+
+func (s *stalling) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {
+	var writers sync.WaitGroup
+	for name := range s.fragments {
+		to.Rest(name)
+	}
+	for name, records := range s.fragments {
+		writers.Go(func() {
+			for i, r := range records {
+				at := int64(i * len(r.line()))
+				p := sources.Piece{Fragment: name, From: at, To: at + int64(len(r.line())), Text: []byte(r.line()), Came: cmp.Or(s.came, time.Now())}
+				if to.Put(ctx, p) != nil {
+					return
+				}
+				if to.Rest(name); i == 0 && strings.Contains(s.stalls, name) {
+					<-time.After(2 * time.Minute)
+				}
+			}
+		})
+	}
+	writers.Wait()
+	return nil
+}
+
+func TestAReplayThatStallsDropsNothing(t *testing.T) {
+	for stalls, came := range map[string]time.Time{"a": {}, "ab": {}, "b": time.Unix(1, 0)} {
+		synctest.Test(t, func(t *testing.T) {
+			records := []record{{1, "k"}, {2, "k"}, {25, "k"}}
+			from := &stalling{log{fragments: map[string][]record{"a": records, "b": records}}, stalls, came}
+			to := &table{random: rand.New(rand.NewPCG(1, 1))}
+			query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
+			step := following(t, &pb.JobContext{JobId: "job"}, query, &pb.Follow{Latency: durationpb.New(2 * time.Second)}, from, stream.Deps{
+				Every:  time.Hour,
+				Source: func() (sources.Source, error) { return from, nil },
+				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
+			})()
+			defer step.Close()
+			a, notes := attempt(0, 1), 0
+			a.Log = func([]byte) { notes++ }
+			err := step.Run(t.Context(), a, checkpointOf(nil), &bytesOf{})
+			want := []row{{"1970-01-01 00:00:00", "k", 4}, {"1970-01-01 00:00:20", "k", 2}}
+			slices.SortFunc(to.rows, func(a, b row) int { return cmp.Compare(a.T, b.T) })
+			if err != nil || !slices.Equal(to.rows, want) || notes != 1 {
+				t.Errorf("a stall of %s gave %v, with %d notes: %v", stalls, to.rows, notes, err)
+			}
+		})
+	}
 }

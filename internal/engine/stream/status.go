@@ -30,6 +30,20 @@ func (l *lease) observe(now time.Time) {
 	l.statusAt = now
 	l.a.Status(l.status(waiting, since, now))
 	l.report(since, now)
+	l.noteStall()
+}
+
+// noteStall says once that windows wait for a replay, because the input may only look like one.
+func (l *lease) noteStall() {
+	fragment, _ := l.clock.Holds()
+	if l.stallNoted || l.a.Log == nil || l.clock.IdleAfter(fragment) == l.clock.Idle {
+		return
+	}
+	quiet := l.quiet()[fragment]
+	if l.stallNoted = !quiet.IsZero() && l.buffer.Heard().Sub(quiet) >= l.clock.Idle; l.stallNoted {
+		l.a.Log(fmt.Appendf(nil, "windows wait for more of %s, because its old records look like a replay; --idle 5s limits the wait. "+
+			"If the records are live, check their time zone\n", l.buffer.Name(fragment)))
+	}
 }
 
 // measure updates the rate of records per second.

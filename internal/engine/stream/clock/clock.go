@@ -12,6 +12,9 @@ import (
 // fast clock must not make the records of all others late.
 const Ahead = 10 * time.Second
 
+// replayAge is the age from which newly written records count as a replay of old data.
+const replayAge = time.Minute
+
 // Never is before every time.
 const Never = Micros(-1 << 63)
 
@@ -24,18 +27,22 @@ func At(t time.Time) Micros { return Micros(t.UnixMicro()) }
 // Add returns the time d later.
 func (m Micros) Add(d time.Duration) Micros { return m + Micros(d.Microseconds()) }
 
-// Clock holds the watermark. Checkpoints store its exported fields by name, except Late and Idle.
+// Clock holds the watermark. Checkpoints store its exported fields by name, except the settings.
 type Clock struct {
 	// Late is how far behind the highest time records may be that still count.
 	Late time.Duration `json:"-"`
 	// Idle is how long a fragment may have nothing to read before the watermark ignores its records.
 	Idle time.Duration `json:"-"`
+	// Patient means that a replay may stall for longer than Idle. See IdleAfter.
+	Patient bool `json:"-"`
 	// Highs has the highest time in each file, partition or pipe that is not idle; Never before the first.
 	Highs map[string]Micros
 	// Mark is the watermark: no records are expected before it. It never falls.
 	Mark Micros
 	// Newest is the highest time of any record, and Lag is that record's age when it was processed.
 	Newest, Lag Micros
+	// Age is that record's age when it was written to the source.
+	Age time.Duration
 
 	heard   Micros // see Update
 	moved   bool   // Newest was seen since the last Update
@@ -57,6 +64,23 @@ func (c *Clock) See(fragment string, high Micros) {
 	}
 }
 
+// Written notes when the records that See was told of were written to the source.
+func (c *Clock) Written(high Micros, at time.Time) {
+	if high != Never && high == c.Newest {
+		c.Age = at.Sub(time.UnixMicro(int64(high)))
+	}
+}
+
+// IdleAfter returns how long a fragment may have nothing to read before it is idle. A pause in a replay says
+// nothing about the records' time, and a writer that is an hour behind may well pause for an hour.
+func (c *Clock) IdleAfter(fragment string) time.Duration {
+	high, known := c.Highs[fragment]
+	if hasRecords := known && high != Never; hasRecords && c.Patient && c.Age >= replayAge {
+		return max(c.Idle, c.Age)
+	}
+	return c.Idle
+}
+
 // Update takes what the source knew when it was last heard from. Quiet has each fragment with the time
 // since which it has had nothing to read, or zero. The time after heard never counts as idle, because
 // records may wait behind a source that is silent. Quiet is nil if the input has ended.
@@ -73,7 +97,7 @@ func (c *Clock) Update(quiet map[string]time.Time, heard time.Time) {
 		return !known
 	})
 	for fragment, since := range quiet {
-		if since.IsZero() || heard.Sub(since) < c.Idle {
+		if since.IsZero() || heard.Sub(since) < c.IdleAfter(fragment) {
 			c.See(fragment, Never)
 			continue
 		}

@@ -58,3 +58,18 @@ func TestIdleTimeCountsFromTheNewestRecord(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAReplayMayStall(t *testing.T) {
+	for age, want := range map[time.Duration]time.Duration{30 * time.Second: time.Second, time.Hour: time.Hour} {
+		c := New(0, time.Second)
+		c.Patient = true
+		c.See("empty", Never)
+		c.See("a", 100*second)
+		c.Written(100*second, time.Unix(100, 0).Add(age))
+		c.See("copy", second)
+		c.Written(second, time.Unix(1e6, 0))
+		if got := c.IdleAfter("copy"); got != want || c.IdleAfter("empty") != time.Second {
+			t.Errorf("records of the age %v may pause for %v, want %v", age, got, want)
+		}
+	}
+}

@@ -30,6 +30,8 @@ type Piece struct {
 	Ends []End
 	// Came is when the first of them was produced, as far as that is known.
 	Came time.Time
+	// Written is roughly when they reached the source. The default is Came.
+	Written time.Time
 }
 
 // size returns the number of bytes.
@@ -130,6 +132,7 @@ type Buffer struct {
 	bytes     int64
 	envelopes int64                // their bytes also take room
 	fragments map[string]time.Time // since when each has had nothing to read; zero if it has
+	rested    map[string]time.Time // when each last had nothing to read
 	heard     time.Time            // see Hear
 	unread    map[string]int64     // see setUnread
 	lost      Lost
@@ -161,7 +164,7 @@ type fileIdentity struct {
 func NewBuffer() *Buffer {
 	return &Buffer{
 		Most: maxBuffer, fragments: map[string]time.Time{}, files: map[string]fileIdentity{}, unread: map[string]int64{},
-		processed: Positions{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1),
+		rested: map[string]time.Time{}, processed: Positions{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1),
 	}
 }
 
@@ -194,6 +197,9 @@ func (b *Buffer) put(p Piece) bool {
 	if b.starved {
 		b.starved = false
 		signal(b.news)
+	}
+	if p.Written = cmp.Or(p.Written, p.Came); p.Written.Before(b.rested[p.Fragment]) { // a copied message keeps its timestamp
+		p.Written = b.rested[p.Fragment]
 	}
 	b.bytes, b.envelopes = b.bytes+p.size(), b.envelopes+p.envelopeBytes()
 	if !b.flow.measured {
@@ -242,8 +248,8 @@ func (b *Buffer) Name(fragment string) string {
 func (b *Buffer) Rest(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if b.fragments[fragment].IsZero() {
-		b.fragments[fragment] = time.Now()
+	if b.rested[fragment] = time.Now(); b.fragments[fragment].IsZero() {
+		b.fragments[fragment] = b.rested[fragment]
 	}
 }
 

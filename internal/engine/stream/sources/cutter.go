@@ -38,10 +38,11 @@ func (t *Text) tooLong(name string, at int64, record []byte) *processor.BadRecor
 // or at position 0, where it drops the preamble and the header.
 type cutter struct {
 	text     Text
-	id, name string   // see Piece.Fragment
-	columns  []string // see Piece.Columns
-	at       int64    // position of rest
-	rest     []byte   // the start of the next record
+	id, name string    // see Piece.Fragment
+	columns  []string  // see Piece.Columns
+	at       int64     // position of rest
+	rest     []byte    // the start of the next record
+	modified time.Time // of a file; zero for a pipe
 	to       *Buffer
 	long     *processor.BadRecord // the record that is being dropped because it is too long
 }
@@ -51,7 +52,7 @@ func (c *cutter) put(ctx context.Context, records []byte, from int64) error {
 	if len(records) == 0 {
 		return nil
 	}
-	return c.to.Put(ctx, Piece{Fragment: c.id, Name: c.name, From: from, To: c.at, Columns: c.columns, Text: records, Came: time.Now()})
+	return c.to.Put(ctx, Piece{Fragment: c.id, Name: c.name, From: from, To: c.at, Columns: c.columns, Text: records, Came: time.Now(), Written: c.modified})
 }
 
 // add takes more text, and returns the whole records that there are now, and their position.

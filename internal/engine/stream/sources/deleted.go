@@ -32,6 +32,7 @@ func (b *Buffer) Forget(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	delete(b.fragments, fragment)
+	delete(b.rested, fragment)
 	delete(b.files, fragment)
 	delete(b.unread, fragment)
 	b.forgotten = append(b.forgotten, fragment)

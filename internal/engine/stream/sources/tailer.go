@@ -104,7 +104,7 @@ func (r *tailer) look(ctx context.Context) error {
 			t.abandon()
 			t = r.add(key, t.emptied+1, fragment)
 		}
-		t.of, t.size = fragment, size
+		t.of, t.size, t.modified = fragment, size, time.Unix(0, now.modified)
 		if before == nil { // the first listing finds a backlog, not arrivals
 			t.largest = fragment.GetSizeBytes()
 		}

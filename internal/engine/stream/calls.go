@@ -13,11 +13,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// maxLanes limits the calls that share a process.
-const maxLanes = 1024
+const (
+	// maxLanes limits the concurrent calls of functions that share a process.
+	maxLanes = 1024
+	// lanesPerSlot is the number of such calls for which a stream may get one more slot, like a job that ends.
+	lanesPerSlot = 64
+)
 
-// lanes returns how many slices the keeper's own slot runs at once. That is 1, unless the calls of each of
-// the stream's functions share a process.
+// lanes returns how many slices one slot may run at once. That is 1, unless the calls of each of the stream's
+// functions share a process. Then all slots divide that number among them.
 func lanes(plan *pb.StreamStep, job *pb.JobContext) int {
 	if !spreads(plan) {
 		return 1

@@ -148,13 +148,6 @@ type ownExecutor struct {
 	attempt atomic.Pointer[processor.Attempt]
 }
 
-// hire lets the keeper's slot run n slices at once.
-func (k *keeper) hire(n int) {
-	for range n {
-		k.crew.executors[k.crew.queue.Join(true)] = k.own
-	}
-}
-
 // renew switches to a new lease, which then holds the programs' files and takes the logs.
 func (x *ownExecutor) renew(lease *processor.Attempt) {
 	a := *lease

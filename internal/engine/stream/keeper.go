@@ -90,7 +90,8 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 		pace:   pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
 	}
 	k.crew, k.own, k.slices.Target = newCrew(k.learn), &ownExecutor{steps: k.stateless}, k.pace.Ceiling
-	k.crew.queue.Speculate = job.GetSpec().GetSpeculate()
+	k.crew.queue.Speculate, k.crew.queue.Lanes = job.GetSpec().GetSpeculate(), lanes(plan, job)
+	k.crew.executors[k.crew.queue.Join(true)] = k.own
 	k.clock.Patient = follow.GetIdle() == nil && follow.GetUntil() == ""
 	maps.Copy(k.Positions, plan.GetStart())
 	if plan.Since != nil {

@@ -14,7 +14,7 @@ import (
 
 // admit accepts executors until the keeper ends.
 func (k *keeper) admit(accept func(context.Context) (io.ReadWriteCloser, error)) {
-	if accept == nil || !spreads(k.plan) || lanes(k.plan, k.job) > 1 {
+	if accept == nil || !spreads(k.plan) {
 		return
 	}
 	k.crew.running.Go(func() {

@@ -54,9 +54,8 @@ func (l *lease) report(oldest, now time.Time) {
 	if l.a.Stream == nil {
 		return
 	}
-	slots, _ := l.slots()
 	s := &pb.StreamStatus{
-		WantedSlots: uint32(l.scaler.Wanted()), Executors: uint32(slots), Limit: l.limit(),
+		WantedSlots: uint32(l.scaler.Wanted()), Executors: uint32(l.crew.queue.Slots()), Limit: l.limit(),
 		Target: durationpb.New(l.pace.Ceiling), LateRecords: l.dropped,
 		Partitions: l.partitions(), Windows: slices.Clone(l.recent.windows),
 	}

@@ -20,14 +20,15 @@ type scaler struct {
 	arrived int64 // bytes, up to the last sample
 }
 
-// slots returns how many slots run the steps, and how many slices the keeper's slot runs at once.
-func (k *keeper) slots() (slots, own int) {
-	for _, x := range k.crew.executors {
-		if x == k.own {
-			own++
-		}
+// mostSlots returns how many slots the stream can use.
+func (k *keeper) mostSlots() int {
+	switch lanes := k.crew.queue.Lanes; {
+	case !spreads(k.plan):
+		return 1
+	case lanes > 1:
+		return (lanes-1)/lanesPerSlot + 1
 	}
-	return 1 + len(k.crew.executors) - own, max(own, 1)
+	return cmp.Or(int(k.job.GetSpec().GetLimits().GetConcurrency()), math.MaxInt32)
 }
 
 // behind reports whether results are overdue because records queue up. Their age alone doesn't tell: they may
@@ -46,17 +47,16 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	if c.work.Elapsed = now.Sub(cmp.Or(c.sampled, k.began)); c.work.Elapsed < sampleEvery {
 		return false
 	}
-	slots, own := k.slots()
-	if c.Most = 1; spreads(k.plan) && own == 1 {
-		c.Most = cmp.Or(int(k.job.GetSpec().GetLimits().GetConcurrency()), math.MaxInt32)
-	}
-	c.work.Steps /= time.Duration(own)
+	slots := k.crew.queue.Slots()
+	atOnce := max(k.crew.queue.Lanes/slots, 1) // slices on each slot
+	c.Most = k.mostSlots()
+	c.work.Steps /= time.Duration(atOnce)
 	if !spreads(k.plan) && !k.plan.GetWholeFiles() { // plain SQL is the keeper's work
 		c.work.Keeper, c.work.Steps = c.work.Keeper+c.work.Steps, 0
 	}
 	arrived, backlog := k.buffer.Flow()
 	before := c.Wanted()
-	c.Learn(pace.Sample{Work: c.work, Slots: slots, Arrived: arrived - c.arrived, Backlog: backlog, Behind: behind, Cost: k.slices.Cost(behind)})
+	c.Learn(pace.Sample{Work: c.work, Slots: slots, Arrived: arrived - c.arrived, Backlog: backlog, Behind: behind, Cost: k.slices.Cost(behind) / float64(atOnce)})
 	c.work, c.sampled, c.arrived = pace.Work{}, now, arrived
 	return c.Wanted() != before
 }

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
@@ -101,19 +103,36 @@ func (v *server) serve(ctx, stays context.Context, a *processor.Attempt, conn *p
 	})
 	send(conn, v.hello())
 	defer context.AfterFunc(stays, func() { send(conn, &reply{leaves: true}) })()
+	return v.answerAll(ctx, a, conn, requests)
+}
+
+// answerAll replies to requests until they end. A failure of this worker ends the connection.
+func (v *server) answerAll(ctx context.Context, a *processor.Attempt, conn *peer.Conn, requests <-chan *request) error {
+	var running errgroup.Group
+	running.SetLimit(lanes(v.plan, v.job))
 	for r := range requests {
-		if conn.Context().Err() != nil {
-			break
+		if len(r.snapshots) > 0 { // tables change only while no slice reads them
+			running.Wait() //nolint:errcheck // the last Wait returns it
+			maps.Copy(v.tables.snapshots, r.snapshots)
 		}
-		reply, err := v.answer(ctx, a, (*slice)(r))
-		if err == nil && ctx.Err() == nil {
-			send(conn, reply)
-		}
-		if reply.made.Release(); err != nil && ctx.Err() == nil {
+		running.Go(func() error {
+			if conn.Context().Err() != nil {
+				return nil
+			}
+			reply, err := v.answer(ctx, a, (*slice)(r))
+			defer reply.made.Release()
+			switch {
+			case ctx.Err() != nil:
+				return nil
+			case err != nil:
+				conn.Close(nil)
+			default:
+				send(conn, reply)
+			}
 			return err
-		}
+		})
 	}
-	return nil
+	return running.Wait()
 }
 
 func (v *server) hello() *hello {
@@ -126,10 +145,9 @@ func (v *server) hello() *hello {
 
 // answer runs a slice. A failure that another worker would have too goes into the reply.
 func (v *server) answer(ctx context.Context, a *processor.Attempt, s *slice) (*reply, error) {
-	maps.Copy(v.tables.snapshots, s.snapshots)
 	r := &reply{number: s.name.Number}
 	if len(s.pieces) == 0 {
-		return r, v.start(ctx, a)
+		return r, chain.Caught(func() error { return v.start(ctx, a) })
 	}
 	got, err := v.runSlice(ctx, a, s)
 	r.answer = *got

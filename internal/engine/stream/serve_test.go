@@ -40,6 +40,7 @@ type rig struct {
 
 	calls                 [rigRecords]atomic.Int64
 	made, leases, permits atomic.Int64
+	slices, remoteSlices  atomic.Int64
 	written               string
 	bad                   []string
 	took                  time.Duration
@@ -92,6 +93,9 @@ func (r *rig) makeStep(*pb.Step) (processor.Step, error) {
 			return nil
 		} else if a.Executes && !started {
 			return processor.Fatal("a slice came before the start")
+		}
+		if r.slices.Add(1); a.Executes {
+			r.remoteSlices.Add(1)
 		}
 		return f.Run(ctx, a, in, out)
 	}), err
@@ -255,6 +259,17 @@ func TestSharedCallsOverlapOnOneSlot(t *testing.T) {
 	r.mustWrite(t, numbersBelow(rigRecords))
 	if least := rigRecords * time.Second / 5; r.made.Load() != 1 || r.took < least || r.took > 2*least {
 		t.Errorf("%d steps took %v", r.made.Load(), r.took)
+	}
+}
+
+func TestSlotsDivideSharedCalls(t *testing.T) {
+	r := &rig{planned: pythonStep(true), executors: 1, spec: &pb.JobSpec{Limits: &pb.Limits{Concurrency: 10}}}
+	calls := r.mustWrite(t, numbersBelow(rigRecords))
+	if least := rigRecords * time.Second / 10; calls != rigRecords || r.took < least || r.took > 2*least {
+		t.Errorf("%d calls took %v", calls, r.took)
+	}
+	if remote, all := r.remoteSlices.Load(), r.slices.Load(); 3*remote < all {
+		t.Errorf("the executor ran %d of %d slices", remote, all)
 	}
 }
 

@@ -49,7 +49,7 @@ type answer struct {
 type executor interface {
 	// execute returns a slice's answer. It returns errLost if the slice must run elsewhere. Any other error
 	// fails the keeper's lease, and may come with an answer that has the bad records so far. A remote
-	// executor gets up to queue.MaxOpen calls at once. The context ends with the keeper.
+	// executor gets several calls at once. The context ends with the keeper.
 	execute(ctx context.Context, s *slice) (*answer, error)
 }
 

@@ -258,7 +258,6 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if err != nil {
 		return nil, err
 	}
-	k.hire(lanes(s.plan, s.job))
 	k.admit(s.deps.Accept)
 	k.read(input)
 	return k, nil

@@ -6,7 +6,7 @@ import (
 )
 
 // MaxOpen is how many slices a remote executor may have: one runs while the next is on its way. The
-// keeper's own executors have one.
+// keeper's own executor has one. Queue.Lanes replaces both limits.
 const MaxOpen = 2
 
 // ExecutorID identifies an executor in one queue. It is never 0.
@@ -93,8 +93,11 @@ func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
 			continue
 		}
 		x.open = append(x.open, e)
-		due := now
-		for _, open := range x.open {
+		due, inTurn := now, x.open
+		if q.Lanes > 1 {
+			inTurn = []*Entry[T]{e}
+		}
+		for _, open := range inTurn {
 			due = due.Add(2 * open.expected)
 		}
 		e.runs = append(e.runs, run{by: x.id, own: x.own, due: due})
@@ -107,11 +110,16 @@ func (q *Queue[T]) straggles(r run, now time.Time) bool { return q.Speculate && 
 
 // choose returns the executor with the fewest open slices that may run a slice, or nil.
 func (q *Queue[T]) choose(e *Entry[T], now time.Time) (best *executor[T]) {
+	open := 0
 	for _, x := range q.executors {
+		open += len(x.open)
 		better := best == nil || len(x.open) < len(best.open)
 		if better && q.accepts(x, now) && x.mayRepeat(e) {
 			best = x
 		}
+	}
+	if q.Lanes > 1 && open >= q.Lanes {
+		return nil
 	}
 	return best
 }
@@ -119,10 +127,12 @@ func (q *Queue[T]) choose(e *Entry[T], now time.Time) (best *executor[T]) {
 // accepts reports whether an executor has room, and no straggler.
 func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
 	switch {
-	case x.left, len(x.open) >= MaxOpen:
+	case x.left:
 		return false
-	case len(x.open) == 0:
+	case len(x.open) == 0, q.Lanes > 1:
 		return true
+	case len(x.open) >= MaxOpen:
+		return false
 	}
 	return !x.own && !slices.ContainsFunc(x.open[0].runs, func(r run) bool { return r.by == x.id && q.straggles(r, now) })
 }
@@ -130,6 +140,9 @@ func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
 // mayRepeat limits a slice to two runs at once. Both may be on a frozen worker, so the keeper's slot may
 // add a third.
 func (x *executor[T]) mayRepeat(e *Entry[T]) bool {
+	if !x.own && slices.ContainsFunc(e.runs, func(r run) bool { return r.by == x.id }) { // replies have only the slice's number
+		return false
+	}
 	return len(e.runs) < 2 || x.own && !slices.ContainsFunc(e.runs, func(r run) bool { return r.own })
 }
 

@@ -45,6 +45,8 @@ type Entry[T any] struct {
 type Queue[T any] struct {
 	// Speculate means that a slice also runs again when it takes twice its expected time.
 	Speculate bool
+	// Lanes, if above 1, is how many slices run at once. Each executor then runs any number of them.
+	Lanes int
 
 	last      Name
 	bound     clock.Micros

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -60,7 +61,7 @@ func withCallRules(makeStep func(*pb.Step) (processor.Step, error), spec *pb.Job
 		}
 		each := planned.GetCommand().GetEach()
 		c := &callingStep{Step: made, rules: processor.CallRules{Retries: int(spec.GetRetries()), Futile: new(atomic.Int64), Endless: true}}
-		c.proven.Store(each) // all runs of such a program may fail
+		c.proven.Store(each || spec.GetLimits().GetMaxBad() != "") // see allMayFail
 		if spec.Retries == nil && !each {
 			c.rules.Retries = api.DefaultRetries
 		}
@@ -120,6 +121,25 @@ func (c *callingStep) refuseAllAlike(a *processor.Attempt) func(processor.Mark, 
 		}
 		return nil
 	}
+}
+
+// checkFirstRecords fails if all of a job's first records are bad. Each slot checks that too, but counts anew
+// after each failure, so a broken function would in time set the whole input aside.
+func (k *keeper) checkFirstRecords(got *answer) error {
+	failed := int64(len(got.bad))
+	if k.Passed = k.Passed || got.records > failed || got.late > 0; k.Passed || failed == 0 || k.allMayFail() {
+		return nil
+	}
+	if k.Failed += failed; k.Failed <= allAlike {
+		return nil
+	}
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "all of the first %d records failed (--max-bad allows that): %s", k.Failed, got.bad[0].Reason)
+}
+
+// allMayFail reports whether checkFirstRecords doesn't apply. All runs of a program for each record may fail.
+func (k *keeper) allMayFail() bool {
+	each := slices.ContainsFunc(k.plan.GetRows(), func(s *pb.Step) bool { return s.GetCommand().GetEach() })
+	return each || !spreads(k.plan) || k.job.GetSpec().GetLimits().GetMaxBad() != ""
 }
 
 // stepFault is a failure for which no record is set aside.

@@ -49,6 +49,9 @@ type progress struct {
 	Since clock.Micros
 	// Over means that the input has ended, and all results are written.
 	Over bool `json:",omitempty"`
+	// Passed means that a record has passed the steps. Failed counts the bad records before it.
+	Passed bool  `json:",omitempty"`
+	Failed int64 `json:",omitempty"`
 	// Alone means that the replaced job writes no more results.
 	Alone bool `json:",omitempty"`
 	// Sink holds a webhook's alerts.

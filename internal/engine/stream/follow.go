@@ -158,6 +158,9 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 		}
 		t, got := last.Value, last.Value.answer
 		e.made.Take(&got.made)
+		if err := l.checkFirstRecords(got); err != nil {
+			return nil, err
+		}
 		if err := l.account(got); err != nil {
 			return nil, err
 		}

@@ -248,9 +248,11 @@ func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 }
 
 func TestAFunctionThatAlwaysFailsStopsTheStream(t *testing.T) {
-	r := &rig{planned: pythonStep(false), fails: func(int, int) bool { return true }}
-	if err := r.follow(t); err == nil || len(r.bad) > allAlike {
-		t.Errorf("%d records were set aside: %v", len(r.bad), err)
+	for _, executors := range []int{0, 3} {
+		r := &rig{planned: pythonStep(false), executors: executors, fails: func(int, int) bool { return true }}
+		if err := r.follow(t); err == nil || len(r.bad) > allAlike {
+			t.Errorf("%d records were set aside with %d executors: %v", len(r.bad), executors, err)
+		}
 	}
 }
 

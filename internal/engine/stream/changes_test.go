@@ -17,6 +17,7 @@ import (
 
 // With follow.until, each run writes each changed group once, whatever the epochs and the faults.
 func TestOneRowPerGroupAndRun(t *testing.T) {
+	longtest.Skip(t)
 	queries := []string{
 		"SELECT key, count(*) AS n FROM input GROUP BY key",
 		"SELECT count(*) AS n FROM input",

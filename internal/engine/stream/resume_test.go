@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 const (
@@ -100,6 +101,7 @@ func (s *script) Run(ctx context.Context, _ sources.Text, from sources.Positions
 }
 
 func TestRunsContinue(t *testing.T) {
+	longtest.Skip(t)
 	type run struct {
 		minute      int // when the run starts; its new records have this time too
 		query, keys string

@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // frozen is a connection on which nothing arrives between two times.
@@ -43,6 +44,7 @@ func (f frozen) Read(p []byte) (int, error) {
 
 // A record comes each half second, and for 9 s across the end of a window the job can't reach a broker.
 func TestNoWindowClosesWhileTheBrokerIsSilent(t *testing.T) {
+	longtest.Skip(t)
 	for name, c := range map[string]struct {
 		brokers   int
 		partition func(second int) int32 // of the record; none if negative

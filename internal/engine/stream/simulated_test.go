@@ -28,6 +28,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 var simulated = flag.Uint64("simulated", 6, "how many streams from Kafka to Kafka are simulated")
@@ -36,6 +37,7 @@ var simulated = flag.Uint64("simulated", 6, "how many streams from Kafka to Kafk
 // and keepers. A keeper may be killed, die before it reports, or go on after another keeper
 // has replaced it. The minutes that all of this takes go by at once.
 func TestSimulatedKafka(t *testing.T) {
+	longtest.Skip(t)
 	for seed := range *simulated {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

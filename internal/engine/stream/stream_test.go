@@ -310,7 +310,7 @@ func (l *log) missingIn(t *testing.T, rows []row) int64 {
 // Whatever the cut, the interleaving and the faults, each window is told once, and has all of
 // its records, unless they were too late, which are counted.
 func TestWindows(t *testing.T) {
-	for seed := range longtest.Size[uint64](10, 40) {
+	for seed := range longtest.Size[uint64](3, 40) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
 			r := rand.New(rand.NewPCG(seed, 1))
@@ -375,6 +375,7 @@ func (l *turns) Run(ctx context.Context, _ sources.Text, from sources.Positions,
 // Fragments that had nothing to read before a pause are waited for behind it: else what came
 // into one of them meanwhile would be late for what came into another.
 func TestNobodyIsIdleBehindAPause(t *testing.T) {
+	longtest.Skip(t)
 	r := rand.New(rand.NewPCG(1, 5))
 	before, all := &log{fragments: map[string][]record{}}, &log{fragments: map[string][]record{}}
 	const start, pause = 1_500_000_000, 1_500_000_100 // both are starts of windows
@@ -409,6 +410,7 @@ func TestNobodyIsIdleBehindAPause(t *testing.T) {
 // A job that takes the place of another tells of each window that one has not told of, with
 // all of its records, wherever that happens.
 func TestReplaced(t *testing.T) {
+	longtest.Skip(t)
 	for seed := range longtest.Size[uint64](10, 40) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()

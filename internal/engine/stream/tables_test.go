@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // feed is a source to which a test adds equal records.
@@ -105,6 +106,7 @@ func (s *teams) want(want string) {
 }
 
 func TestAChangedTableCountsNoRecordTwice(t *testing.T) {
+	longtest.Skip(t)
 	const red, blue, green = "k,team\na,red\n", "k,team\na,blue\n", "team,k,more\ngreen,a,1\n"
 	for name, play := range map[string]func(s *teams){
 		"a crash before the first regular checkpoint": func(s *teams) {

@@ -74,8 +74,8 @@
 //   - How long is an epoch? adjust in stream/pace/pace.go.
 //   - How large is a slice? Size in stream/pace/slices.go.
 //   - How many slots does a stream want? Learn in stream/pace/slots.go.
-//   - What does a stream replay? catchUp in stream/checkpoint.go.
-//   - When does a stream take a changed table? switchTables in stream/tables.go.
+//   - What does a stream replay? catchUp in stream/replay.go.
+//   - When does a stream take a changed table? tablesReady in stream/tables.go.
 //   - How does a slice reach another slot? employ in stream/remote.go, and serve in stream/serve.go.
 //   - How is a mark written? markEncoder in stream/mark.go.
 //   - Which addresses may a job reach? Rules in network/network.go.

@@ -61,6 +61,13 @@ a job file. An argument that names an existing file is never taken for a query.
 With a job file, flags override its settings, and files named after it replace
 its input. All relative paths start at the working directory.
 
+With --follow, the job is a stream over growing files or a pipe such as tail -f.
+The input kafka://host:9092/topic is always a stream; its query can also select
+kafka_key, kafka_headers and kafka_time. For windows, group by
+time_bucket(size, ts), time_buckets(size, hop, ts) or session_start(gap, ts).
+DISTINCT ON (id) drops duplicates. Programs and functions use as many slots as
+they need; add -j 1 if they remember earlier records.
+
 With --ssh, other machines run the batches. They need only an ssh login and the
 programs that the job calls. Millrace sends itself, your scripts and the input,
 and the result arrives here.`
@@ -103,6 +110,10 @@ const runExample = `  # Count requests by status
   # Count requests per minute in a growing log
   millrace run access.csv --follow --sql "SELECT count(*) AS n,
     time_bucket(INTERVAL '1 minute', ts) AS minute FROM input GROUP BY minute"
+
+  # Call a function for each message of a topic, and write to another topic
+  millrace run --python clean.py:parse --store state kafka://kafka:9092/raw \
+    -o kafka://kafka:9092/clean
 
   # Continue a run that failed or was interrupted, with fewer calls at once
   millrace run --continue k3x9a -j 10

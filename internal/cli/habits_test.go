@@ -82,3 +82,18 @@ func TestRepeatedRunsAreAnnounced(t *testing.T) {
 	w.write("b", "")
 	w.want(w.run("", args...), 0, "", "1 failed run is tried again")
 }
+
+func TestHabitsOfStreamEnginesGetHints(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.csv": "id,ts\n1,2026-01-01 00:00:00\n"})
+	needSQL(t)
+	for query, hint := range map[string]string{
+		"FROM TABLE(TUMBLE(TABLE input, DESCRIPTOR(ts), INTERVAL '1' MINUTE))":   "time_bucket(",
+		"SELECT count(*) FROM input GROUP BY window(ts, '1 minute', '10 s')":     "time_buckets(",
+		"SELECT count(*) FROM input GROUP BY session_window(ts, '1 minute')":     "session_start(",
+		"FROM input QUALIFY row_number() OVER (PARTITION BY id ORDER BY ts) = 1": "DISTINCT ON",
+		"FROM input LIMIT 3": "| head",
+	} {
+		w.wantHelp(hint, "--until", "now", query, "a.csv")
+	}
+	w.want(w.run("a\n", "run", "--follow", "--command", "grep a", "-"), 0, "a\n", "--ok-exit 0,1")
+}

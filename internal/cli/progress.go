@@ -171,6 +171,8 @@ func (s *barStatus) headline() string {
 	inputs := strings.Replace(view.Plain(strings.Join(s.activity.GetInputs(), ", ")), runner.StdinName, "standard input", 1)
 	done, total := s.position()
 	switch kind := s.activity.GetKind(); {
+	case kind == pb.ActivityKind_ACTIVITY_KIND_READING_PIPES && inputs == "standard input":
+		return "reading standard input: " + view.Size(s.activity.GetBytesDone()) + " (if it never ends, add --follow)"
 	case kind == pb.ActivityKind_ACTIVITY_KIND_READING_PIPES:
 		return "reading " + inputs + ": " + view.Size(s.activity.GetBytesDone())
 	case kind == pb.ActivityKind_ACTIVITY_KIND_READING_RESULT:

@@ -22,6 +22,8 @@ var (
 	unsupported = regexp.MustCompile(`\{%\}|\{=.*=\}`)
 	// readsOneLine matches a script that reads one line into a variable, and then uses a variable.
 	readsOneLine = regexp.MustCompile(`^\s*(IFS=\S* +)?read\s[^;&\n]+[;&\n]+[^;&|\n]*\$[^;\n]*;?\s*$`)
+	// endsWithGrep matches a command whose exit status is that of grep.
+	endsWithGrep = regexp.MustCompile(`(^|\| )([ef]?grep|rg) ([^|;'"]|'[^']*'|"[^"]*")*$`)
 	// usageError matches the messages that programs typically print for wrong arguments.
 	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
 )
@@ -33,6 +35,9 @@ func CommandHint(spec *pb.JobSpec) string {
 		line := stage.GetCommand()
 		if hint := runsHint(line, api.RunsOf(spec, stage)); hint != "" {
 			return hint
+		}
+		if spec.GetFollow() != nil && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrep.MatchString(line) {
+			return "grep exits with 1 if nothing in a batch matches, which makes its records bad: add --ok-exit 0,1"
 		}
 		if stage.GetCommandOptions().GetShell() {
 			continue
@@ -71,6 +76,9 @@ func runsHint(line string, runs api.Runs) string {
 // has no advice. The spec may be nil.
 func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
 	const cannotRun = 126 // shells exit with 126 if they can't run a program, and 127 if they can't find it
+	if hint := dialectHint(f.GetMessage(), spec); hint != "" {
+		return hint
+	}
 	switch status, mistake := f.GetExitStatus(), CommandHint(spec); {
 	case status > 0 && mistake != "":
 		return mistake

@@ -67,12 +67,18 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 		// The arguments replace the job file's input. The file's format options still apply.
 		s := ensureSource(spec)
 		s.Files, s.Stdin, s.Records, s.Range, s.Lists = args, false, nil, nil, lists
+		if err := takeTopics(spec); err != nil {
+			return nil, err
+		}
 	}
 	return f.finish(&Job{Spec: spec, Query: query, Warning: f.jobFileAsInput(args)})
 }
 
 // ParseInput builds the job that reads all records of the given paths. The flags come from AddInput.
 func (f *Flags) ParseInput(paths []string) (*Job, error) {
+	if slices.ContainsFunc(paths, isKafka) {
+		return nil, errors.New("this command reads only files: to look at a topic, use millrace run --until now 'FROM input' kafka://host:9092/topic | head")
+	}
 	return f.finish(&Job{Spec: queryOver(paths, "FROM input")})
 }
 
@@ -155,6 +161,9 @@ func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 			"or one of --sql, --command, --python and --function; to look at files, use millrace describe\nSee: %s --help", f.cmd.CommandPath())
 	case !api.LacksInput(spec):
 		return checkQueryInputs(context.Background(), spec)
+	case spec.GetFollow() != nil && spec.GetStages()[0].GetSql() != "":
+		return errors.New("no input to follow: write FROM input, and name files, a kafka:// URL or - for standard input after the query; " +
+			"files that a query names are lookup tables, and two streams can't be joined")
 	case stdinHasData():
 		return errors.New("no input: add - to read standard input, or name files, folders or patterns")
 	}

@@ -133,7 +133,7 @@ func (f *Flags) stream() {
 }
 
 func (f *Flags) sink() {
-	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, s3://bucket/out/), to a table (postgres://user@host/db?table=name), or to standard output (-)")
+	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, s3://bucket/out/), to a table (postgres://user@host/db?table=name), to a topic (kafka://host:9092/topic?key=column), or to standard output (-)")
 	f.field("overwrite", "sink.files.overwrite", "replace the output file, or everything in the output folder or table, once the result is complete")
 	f.field("append", "sink.files.append", "add to the output folder or table, and delete nothing")
 	f.field("overwrite-partitions", "sink.files.overwrite_partitions", "with --partition-by, replace only the partitions that the result has rows for")

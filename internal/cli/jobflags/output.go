@@ -43,6 +43,8 @@ func isFileName(path string) bool {
 func (f *Flags) resolveOutput(job *Job) error {
 	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
 	switch path := to.GetFolder(); {
+	case isKafka(path):
+		return resolveTopic(spec.GetSink())
 	case api.IsPostgres(path), path == "" && spec.GetSink().GetPostgres() != nil:
 		return resolveTable(spec.GetSink())
 	case !f.anyGiven("output") || path != Stdout && !isFileName(path):

@@ -94,6 +94,8 @@ func (w *Writer) prepareFolder(spec *pb.JobSpec) error {
 func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) error {
 	switch {
 	case w.Format != "":
+	case programWrites(last, pb.Format_FORMAT_JSON) && last.GetColumns() == "": // a CSV header needs the columns
+		w.Format = JSON
 	case records || programWrites(last, pb.Format_FORMAT_CSV):
 		w.Format = CSV
 	case programWrites(last, pb.Format_FORMAT_JSON):

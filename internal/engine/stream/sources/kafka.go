@@ -61,6 +61,9 @@ func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 	if err := k.await(ctx, kadm.NewClient(client)); err != nil {
 		return nil, "", k.unlisted(err)
 	}
+	if k.Ends && k.isEmpty(ctx, kadm.NewClient(client)) {
+		return nil, "", processor.Fatal("there is no message in %s yet", strings.Join(k.Of.GetTopics(), ", "))
+	}
 	enough, end := context.WithCancel(ctx)
 	defer end()
 	var text []byte
@@ -79,6 +82,17 @@ func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 		})
 	}
 	return text, "", context.Cause(ctx)
+}
+
+// isEmpty reports whether the brokers confirm that the topics have no messages.
+func (k *Kafka) isEmpty(ctx context.Context, admin *kadm.Client) bool {
+	starts, startsErr := admin.ListStartOffsets(ctx, k.Of.GetTopics()...)
+	ends, endsErr := admin.ListEndOffsets(ctx, k.Of.GetTopics()...)
+	empty := cmp.Or(startsErr, endsErr, starts.Error(), ends.Error()) == nil
+	ends.Each(func(end kadm.ListedOffset) {
+		empty = empty && end.Offset <= starts[end.Topic][end.Partition].Offset
+	})
+	return empty
 }
 
 // await waits a while for the topics to exist, since a producer may be about to create them.

@@ -190,3 +190,13 @@ func TestMessagesArriveUnderBackpressure(t *testing.T) {
 		}
 	})
 }
+
+func TestFiniteJobDoesNotWaitForAnEmptyTopic(t *testing.T) {
+	withTopic(t, func(k *topic) {
+		ctx, cancel := context.WithTimeout(k.Context(), time.Minute)
+		defer cancel()
+		if _, _, err := k.source.Sample(ctx); err == nil || !strings.Contains(err.Error(), "no message in t") {
+			k.Errorf("got %v", err)
+		}
+	})
+}

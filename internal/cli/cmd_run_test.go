@@ -89,7 +89,7 @@ func TestStreamsWriteWhatWasAskedFor(t *testing.T) {
 	w.want(run(append(csv, "--output", "named", "--output-name", "{stem}.txt")...), 1, "", "--output-name")
 	w.want(run("--command", "cat", "--output-format", "json"), 0, `{"line":"id,v"}`+"\n"+`{"line":"1,2"}`+"\n")
 	w.want(run("--command", "cat", "--command-output", "csv", "--output-format", "json"), 1, "", "--columns 'id BIGINT")
-	w.want(run("--python", "f.py:f"), 1, "", "--columns 'id BIGINT")
+	w.want(run("--python", "f.py:f", "--output-format", "csv"), 1, "", "--columns 'id BIGINT")
 }
 
 // A program that writes nothing has no columns, so the result has no header.

@@ -145,8 +145,8 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 			return err
 		}
 		defer r.close()
-		if formatIsOpen && r.out.Format != "" {
-			// Store the result as Arrow, which `millrace result` can later convert to any format.
+		if formatIsOpen && r.out.Format != "" && job.Spec.GetFollow() == nil {
+			// Store the result as Arrow, which `millrace result` can later convert to any format. A stream stores none.
 			output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
 		}
 		err = r.finish(runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()), r.printOutcome)

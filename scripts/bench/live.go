@@ -85,8 +85,18 @@ func createTopic(broker, name string) error {
 // startStream starts a Millrace job that reads from the Kafka topic named by in, and writes to the topic
 // named by out.
 func (b *bench) startStream(broker string, f flow, in, out string) (*exec.Cmd, error) {
-	if err := createTopic(broker, out); err != nil {
+	path, err := b.streamJob(broker, f, in, out)
+	if err != nil {
 		return nil, err
+	}
+	cmd := exec.Command(b.program("millrace"), "run", "-q", path)
+	return cmd, cmd.Start()
+}
+
+// streamJob creates the topic named by out, and returns the path of a job file that writes to it.
+func (b *bench) streamJob(broker string, f flow, in, out string) (string, error) {
+	if err := createTopic(broker, out); err != nil {
+		return "", err
 	}
 	job := map[string]any{
 		"source": map[string]any{"kafka": map[string]any{"brokers": []string{broker}, "topics": []string{in}}, "format": "json"},
@@ -96,14 +106,10 @@ func (b *bench) startStream(broker string, f flow, in, out string) (*exec.Cmd, e
 	}
 	text, err := json.Marshal(job)
 	if err != nil {
-		return nil, err
+		return "", err
 	}
 	path := filepath.Join(b.folder, in+".json")
-	if err := os.WriteFile(path, text, 0o644); err != nil {
-		return nil, err
-	}
-	cmd := exec.Command(b.program("millrace"), "run", "-q", path)
-	return cmd, cmd.Start()
+	return path, os.WriteFile(path, text, 0o644)
 }
 
 // baselineStream returns a function like startStream that starts a plain Go consumer instead. If once

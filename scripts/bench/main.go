@@ -35,6 +35,7 @@ type bench struct {
 	runs    int
 	size    float64           // the factor by which input sizes are multiplied
 	crowded time.Duration     // how long the attacks of the crowd benchmark last
+	older   string            // the path of an earlier Millrace; may be empty
 	given   map[string]string // paths of programs that are already built, by name
 }
 
@@ -47,6 +48,7 @@ func main() {
 	flag.Float64Var(&b.size, "size", 1, "scale the inputs of comparisons by this `factor`")
 	flag.StringVar(&b.folder, "folder", filepath.Join(os.TempDir(), "millrace-bench"), "the `folder` that keeps inputs between runs")
 	flag.DurationVar(&b.crowded, "crowded", 10*time.Second, "how long crowd lasts")
+	flag.StringVar(&b.older, "older", "", "an earlier millrace `binary`, with which keeper compares CPU time")
 	for name, pkg := range packages {
 		flag.Func(name, "use this `binary` instead of building "+pkg, func(path string) (err error) {
 			b.given[name], err = filepath.Abs(path)

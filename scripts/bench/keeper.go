@@ -1,0 +1,57 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os/exec"
+
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+var cheapFlows = []flow{
+	{name: "a filter, half pass", latency: "1s", query: "SELECT id, sent FROM input WHERE id % 2 = 0"},
+	{name: "a count by 1,000 keys", latency: "1s", query: countPerWindow},
+}
+
+// keeper measures the CPU time of streams of plain SQL, which executors must not make slower.
+func (b *bench) keeper() error {
+	kafka, err := testservers.Kafka()
+	if err != nil {
+		return err
+	}
+	defer kafka.Close()
+	broker := kafka.Address
+	const in, out = "cheap-in", "cheap-out"
+	records := max(int(2_000_000*b.size), 1)
+	if err := errors.Join(createTopic(broker, in), produce(context.Background(), broker, in, flow{bytes: 100}, records)); err != nil {
+		return err
+	}
+	programs := []string{b.program("millrace")}
+	if b.older != "" {
+		programs = append(programs, b.older)
+	}
+	fmt.Printf("%-30s %7s %13s\n", "", "CPU s", "records/CPU s")
+	for i, f := range cheapFlows {
+		seconds := make([][]float64, len(programs))
+		for n := range b.runs * len(programs) {
+			job, err := b.streamJob(broker, f, in, fmt.Sprint(out, i, "-", n))
+			if err != nil {
+				return err
+			}
+			p := n % len(programs)
+			run, err := measure(exec.Command(programs[p], "run", "-q", "--until", "now", "--late", "1m", job))
+			if err != nil {
+				return err
+			}
+			seconds[p] = append(seconds[p], run.cpu.Seconds())
+		}
+		cpu := func(p int) float64 { return medianOf(b.runs, func(n int) float64 { return seconds[p][n] }) }
+		fmt.Printf("%-30s %7.2f %13.0f", f.name, cpu(0), float64(records)/cpu(0))
+		if b.older != "" {
+			fmt.Printf("  %.2f times the older program's CPU (wanted: at most 1.05)", cpu(0)/cpu(1))
+		}
+		fmt.Println()
+	}
+	return nil
+}

@@ -125,7 +125,11 @@ func (w *world) drawJob(n int) *jobDef {
 	if d.hangs() {
 		d.settings.Limits.BatchTimeout = plan.Limit(w.between(time.Second, 20*time.Second))
 	}
-	if w.params.recordWidth == 1 && w.chance(0.1) {
+	streams := 0.1
+	if w.params.crowded {
+		streams, d.settings.Priority, d.submitAt = 0.7, 0, d.submitAt/4
+	}
+	if w.params.recordWidth == 1 && w.chance(streams) {
 		w.makeSerial(d)
 	}
 	if w.params.faultless && len(d.flaws) == 0 && w.chance(0.25) {

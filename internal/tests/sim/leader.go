@@ -63,7 +63,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.handover.note(e)
 	l.hosts.note(e)
 	l.w.checker.checkDecision(l, &d)
-	l.w.checker.checkStreamLeases(l, keepers, e)
+	l.w.checker.checkStreamLeases(l, keepers, e, &d)
 	for _, o := range d.Orders {
 		switch o := o.(type) {
 		case ledger.Grant:

@@ -15,6 +15,7 @@ type params struct {
 	records       int   // the most records in a job
 	padding       int   // extra bytes in an output
 	large         float64
+	crowded       bool          // streams and other jobs of one priority compete for few slots
 	latency       time.Duration // the longest delay of a message
 	storeLatency  time.Duration // the longest usual delay of the store
 	snapshotBytes int
@@ -117,6 +118,9 @@ const timerLag = time.Millisecond
 // skew is the largest difference between clocks.
 const skew = 3 * time.Second
 
+// One seed in crowdedEvery may be crowded. In other worlds, hardly any job competes for a keeper's slot.
+const crowdedEvery = 10
+
 // newWorld draws a world.
 func newWorld(seed uint64) *world {
 	w := emptyWorld(seed)
@@ -125,7 +129,11 @@ func newWorld(seed uint64) *world {
 	if w.params.oneCoordinator {
 		coordinators = 1
 	}
-	w.populate(coordinators, w.pick(1, 6), w.pick(1, 6))
+	workers, jobs := w.pick(1, 6), w.pick(1, 6)
+	if w.params.crowded = seed%crowdedEvery == 0 && w.params.recordWidth == 1; w.params.crowded {
+		workers, jobs = 1, 4
+	}
+	w.populate(coordinators, workers, jobs)
 	return w
 }
 
@@ -153,6 +161,9 @@ func (w *world) drawWorker(i int) *worker {
 	k.gpus = mostGPUs - i%(mostGPUs+1)
 	if i == 0 && w.chance(0.2) {
 		k.slots += 16
+	}
+	if w.params.crowded {
+		k.slots = w.pick(1, 2)
 	}
 	if i == 0 || w.chance(0.5) {
 		k.labels = map[string]string{"zone": "a"}

@@ -85,7 +85,7 @@ func (b *checker) checkExecutor(l *leader, v *why.Job) {
 
 // checkStreamLeases checks that no lease outlasts its job, and that the earlier keepers that have reached
 // a checkpoint in this step go on at their workers.
-func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Event) {
+func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Event, d *ledger.Decision) {
 	if len(earlier) == 0 {
 		return
 	}
@@ -100,7 +100,7 @@ func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Eve
 	for _, x := range earlier {
 		j := l.ledger.State().Job(x.Range.Job)
 		ended := len(reported.Outcomes) == 1 && plan.FenceOf(reported.Outcomes[0].Fence) == x.Fence
-		if !ended || !b.mustKeepSlot(l, j, x) {
+		if !ended || !l.hadCredit(x.Worker, d) || !b.mustKeepSlot(l, j, x) {
 			continue
 		}
 		b.w.note("kept slot")
@@ -110,13 +110,22 @@ func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Eve
 	}
 }
 
+// hadCredit reports whether a worker had credit before a decision. Another job may have taken the last.
+func (l *leader) hadCredit(id plan.WorkerID, d *ledger.Decision) bool {
+	k, _ := l.ledger.Worker(id, 0)
+	return k.Credit > 0 || slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
+		g, ok := o.(ledger.Grant)
+		return ok && g.Worker == id && !g.Lease.Guest
+	})
+}
+
 // mustKeepSlot reports whether a keeper's lease has succeeded, and nothing excuses the loss of its slot.
 func (b *checker) mustKeepSlot(l *leader, j *state.Job, x why.Lease) bool {
 	if j == nil || j.Phase.Over() || j.Paused {
 		return false
 	}
 	k, _ := l.ledger.Worker(x.Worker, 0)
-	available := k.Ready() && k.Credit > 0 && k.Until == 0
+	available := k.Ready() && k.Until == 0
 	shared, others := b.w.params.ledger.Quotas != nil, 0 // others counts the user's further leases
 	for _, other := range l.ledger.State().Jobs {
 		switch s := other.Settings; {

@@ -169,6 +169,9 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 		if !w.Attached || r.Kind == why.Nothing || string(w.Worker) == l.cfg.Planner {
 			continue
 		}
+		if r.Kind == why.Busy && l.starves(t, w) {
+			r.Kind = why.Streaming
+		}
 		i := slices.IndexFunc(reasons, func(x why.Reason) bool { return x.Kind == r.Kind && x.Name == r.Name })
 		if i < 0 {
 			i, reasons = len(reasons), append(reasons, why.Reason{Kind: r.Kind, Name: r.Name, M: attached})

@@ -107,6 +107,16 @@ func (l *Ledger) unseats(j, stream *job) bool {
 	return j.user.running < stream.user.running && l.now.Sub(j.waitingSince) >= keeperWait*l.cfg.PreemptAfter
 }
 
+// starves reports whether keepers have all slots of a worker, and a batch has no claim to any of them.
+func (l *Ledger) starves(t *task, w *workers.Worker) bool {
+	j := t.work.job
+	yields := func(x *lease) bool {
+		stream := x.task.work.job
+		return stream == j || plan.JobID(j.Settings.Replaces) == stream.ID || j.Settings.Priority > stream.Settings.Priority
+	}
+	return w.Taken >= w.Slots && !l.occupied(w) && !slices.ContainsFunc(l.loads[w].leases, yields)
+}
+
 // seatKeepers handles the streams that have executors and no keeper. A keeper that has found no free slot
 // gets that of an executor.
 func (l *Ledger) seatKeepers() {

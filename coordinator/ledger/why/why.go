@@ -52,6 +52,7 @@ const (
 	GPUsTaken      // its GPUs have no room for the named amount
 	FewSlots       // it has fewer free slots than the stage has cores
 	Awaited        // it saves its slots or GPUs for another job
+	Streaming      // keepers have all of its slots
 	Busy           // it has no free slot
 	Kinds
 )
@@ -75,6 +76,7 @@ var workerPhrases = [Kinds][2]string{
 	GPUsTaken:      {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
 	FewSlots:       {"has too few free slots for --cpus", "have too few free slots for --cpus"},
 	Awaited:        {"is making room for another job's --cpus or --gpus", "are making room for another job's --cpus or --gpus"},
+	Streaming:      {"has a stream in every slot (add a worker, or pause a stream)", "have a stream in every slot (add a worker, or pause a stream)"},
 	Busy:           {"is busy", "are busy"},
 }
 

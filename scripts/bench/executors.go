@@ -15,8 +15,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
-	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
@@ -80,6 +80,7 @@ func (b *bench) executors() error {
 	}
 	defer broker.Close()
 	fmt.Printf("%-30s %7s %9s %6s %6s %6s %6s %12s  %s\n", "", "first s", "records/s", "gap ms", "p50 ms", "p99 ms", "max ms", "late until s", "wanted")
+	var failed error
 	for i, t := range trials {
 		r := &trialRun{broker: broker.Address, in: fmt.Sprint("in", i), out: fmt.Sprint("out", i)}
 		if r.cluster, err = b.startCluster(); err == nil {
@@ -87,10 +88,10 @@ func (b *bench) executors() error {
 			r.stop()
 		}
 		if err != nil {
-			return fmt.Errorf("%s: %w", t.name, err)
+			failed = errors.Join(failed, fmt.Errorf("%s: %w", t.name, err))
 		}
 	}
-	return nil
+	return failed
 }
 
 func (r *trialRun) run(t trial) error {
@@ -162,7 +163,7 @@ func (r *trialRun) produce(rate int) {
 func (r *trialRun) fillFleet() error {
 	input, err := r.bench.numberFile(100)
 	if err == nil {
-		_, err = measure(r.client("submit", "--batch-records", "1", input, "--", "sleep", "30"))
+		_, err = measure(r.client("submit", "--batch-records", "1", "--command", "sleep 30", input))
 	}
 	return err
 }
@@ -170,13 +171,17 @@ func (r *trialRun) fillFleet() error {
 // signalExecutor returns an event that signals a worker with executors, other than the keeper's.
 func signalExecutor(signal syscall.Signal) func(*trialRun) error {
 	return func(r *trialRun) error {
-		explained := &pb.ExplainJobResponse{}
-		text, err := r.client("explain", "--json", r.job).Output()
-		if err = errors.Join(err, protojson.Unmarshal(text, explained)); err != nil {
+		client, err := api.Dial(r.server)
+		if err != nil {
+			return err
+		}
+		defer client.Close()
+		running, err := client.Running(r.ctx, r.job)
+		if err != nil {
 			return err
 		}
 		keeps := map[string]bool{}
-		for _, lease := range explained.GetRunning() {
+		for _, lease := range running {
 			keeps[lease.GetWorker()] = keeps[lease.GetWorker()] || lease.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE
 		}
 		for worker, isKeeper := range keeps {

@@ -251,6 +251,7 @@ func (l *lease) conclude(e *epoch) error {
 	l.count(e)
 	done := time.Now()
 	l.age, l.came = done.Sub(e.came), l.came+e.records
+	l.slices.Committed(done.Sub(l.applied))
 	l.recent.addEpoch(e.records, e.cut, done, l.age)
 	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: e.cut.Sub(e.came), Took: done.Sub(e.cut), Age: l.age})
 	return nil

@@ -28,8 +28,9 @@ type Slices struct {
 
 	count             int
 	recent            []timing
-	smallest, largest float64 // of the recent slices, in bytes
-	fixed, perByte    float64 // in seconds
+	smallest, largest float64          // of the recent slices, in bytes
+	fixed, perByte    float64          // in seconds
+	commits           [2]time.Duration // the latest ones
 }
 
 // timing is the measurement of one slice.
@@ -59,6 +60,10 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 	s.perByte = max((mean.seconds-s.fixed)/mean.bytes, 1e-12)
 }
 
+// Committed takes into account how long an epoch kept the keeper from sending slices. During a backlog a slice
+// lasts as long, or the executors would idle.
+func (s *Slices) Committed(took time.Duration) { s.commits = [2]time.Duration{s.commits[1], took} }
+
 // revealing reports whether the recent slices tell the fixed cost from the cost per byte.
 func (s *Slices) revealing() bool { return len(s.recent) > 2 && s.largest >= varied*s.smallest }
 
@@ -83,7 +88,8 @@ func (s *Slices) Size(behind bool) int64 {
 	}
 	work := max(min(sliceShare*s.Target.Seconds(), within.Seconds())-s.fixed, s.fixed)
 	if behind {
-		work = max(work, backlogSlice-s.fixed, backlogWork*s.fixed)
+		commit := min(s.commits[0], s.commits[1], within) // one slow commit doesn't count
+		work = max(work, max(backlogSlice, commit.Seconds())-s.fixed, backlogWork*s.fixed)
 	}
 	size := min(work/s.perByte, growth*s.largest)
 	if behind && s.count > 1 && !s.revealing() {

@@ -36,3 +36,16 @@ func TestSizeOfSlices(t *testing.T) {
 		}
 	}
 }
+
+func TestSlicesLastThroughCommits(t *testing.T) {
+	s := Slices{Target: 200 * time.Millisecond}
+	for _, bytes := range []int64{1, 100, 200, 400} {
+		s.Learn(bytes, time.Duration(bytes)*time.Millisecond)
+	}
+	for _, c := range []struct{ commit, want int64 }{{600, 200}, {600, 600}, {9000, 600}, {9000, 1000}, {10, 200}} {
+		s.Committed(time.Duration(c.commit) * time.Millisecond)
+		if got := s.Size(true); got < c.want-1 || got > c.want || s.Size(false) > 40 {
+			t.Errorf("after a commit of %d ms, a slice takes %d ms, want %d; %d without a backlog", c.commit, got, c.want, s.Size(false))
+		}
+	}
+}

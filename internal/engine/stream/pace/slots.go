@@ -90,7 +90,7 @@ type Slots struct {
 // trial holds the state before a step whose gain is not known yet.
 type trial struct {
 	slots int
-	speed float64
+	work  Work
 }
 
 // Wanted returns the slots that the stream wants, with the keeper's.
@@ -120,8 +120,8 @@ func (c *Slots) Learn(s Sample) {
 	}
 	needed := c.needed(s)
 	if c.roughlyMeasured() {
-		c.judge(c.speed(s.Behind))
-		c.grow(needed, c.speed(s.Behind))
+		c.judge()
+		c.grow(needed)
 	}
 	c.shrink(needed, s)
 	if c.wellMeasured() {
@@ -167,26 +167,28 @@ func (c *Slots) busiest() Limit {
 	return Keeper
 }
 
-// speed returns the bytes a second that the slots can carry. The steps' own time is more exact than the elapsed
-// time, which includes unfinished slices and waits for input.
-func (c *Slots) speed(behind bool) float64 {
-	if behind && c.limit != Steps {
-		return float64(c.measured.Bytes) / c.measured.Elapsed.Seconds()
+// speed returns the bytes a second that some slots could carry. The steps' own time is more exact than the elapsed
+// time, which includes unfinished slices and waits for input. The current limit chooses between them, so that
+// both sides of a comparison use the same.
+func (c *Slots) speed(slots int, w Work) float64 {
+	if c.limit == Keeper || c.limit == Sink {
+		return float64(w.Bytes) / w.Elapsed.Seconds()
 	}
-	return float64(c.measured.Bytes) / max(c.working(), 1e-9)
+	return float64(w.Bytes) * float64(slots) / max(w.Steps.Seconds(), 1e-9)
 }
 
 // judge ends the trial once its gain is known.
-func (c *Slots) judge(speed float64) {
+func (c *Slots) judge() {
 	if c.trial == nil {
 		return
 	}
-	step, gain := float64(c.slots)/float64(c.trial.slots), speed/c.trial.speed
+	step, gain := float64(c.slots)/float64(c.trial.slots), c.speed(c.slots, c.measured)/c.speed(c.trial.slots, c.trial.work)
+	allCame := float64(c.slots) >= (1-churn)*float64(c.wanted) // or noise would pass for the gain of the first few
 	switch {
 	case step <= 1: // the new slots have not come yet, and the baseline must stay fresh
-		c.trial = &trial{c.slots, speed}
+		c.trial = &trial{c.slots, c.measured}
 	case step < leastStep:
-	case gain >= (1+step)/2, gain >= leastGain && c.wellMeasured():
+	case gain >= (1+step)/2 && allCame, gain >= leastGain && c.wellMeasured():
 		c.trial, c.pause = nil, 0
 	case c.limit == Source: // the slots may be why the stream keeps up
 		c.trial = nil
@@ -197,12 +199,12 @@ func (c *Slots) judge(speed float64) {
 }
 
 // grow asks for up to twice the slots that have proved their worth.
-func (c *Slots) grow(needed int, speed float64) {
+func (c *Slots) grow(needed int) {
 	if needed <= c.Wanted() || c.Futile() {
 		return
 	}
 	if c.trial == nil {
-		c.trial = &trial{c.slots, speed}
+		c.trial = &trial{c.slots, c.measured}
 	}
 	c.wanted = max(c.wanted, min(needed, 2*c.trial.slots))
 }

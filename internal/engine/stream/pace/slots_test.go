@@ -85,3 +85,25 @@ func TestCheapStepsStayOnTheKeeper(t *testing.T) {
 		t.Errorf("it wants %d slots, with limit %d", c.Wanted(), c.Limit())
 	}
 }
+
+// The slots are idle half of the time, and the busiest part changes. The second slot still doubles the speed.
+func TestGainCountsWhenTheLimitChanges(t *testing.T) {
+	c := Slots{Most: 4}
+	for range 10 {
+		n := min(c.Wanted(), 2)
+		work := Work{Elapsed: time.Second, Slices: 10, Bytes: 500 * int64(n), Steps: seconds(0.5 * float64(n)), Sink: seconds(0.4 * float64(n))}
+		c.Learn(Sample{Work: work, Slots: n, Backlog: 1e9, Behind: true, Cost: 1e-3})
+	}
+	if c.Wanted() != 4 {
+		t.Errorf("it wants %d slots, want 4", c.Wanted())
+	}
+}
+
+func TestNoiseIsNoGain(t *testing.T) {
+	p := plant{cluster: 4, service: 200, backlog: 1e6}
+	p.play(5 * time.Second)
+	p.cluster, p.service = 5, 230 // the first of four more slots comes in a good moment
+	if got := p.play(time.Second); !slices.Equal(got, []int{8}) {
+		t.Errorf("the slots were %v, want 8", got)
+	}
+}

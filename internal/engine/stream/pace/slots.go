@@ -10,6 +10,8 @@ const (
 	utilization = 0.7
 	// clearWithin is the time in which a backlog should be gone.
 	clearWithin = 4 * time.Second
+	// shortBacklog is the waiting input up to which a stream keeps up, even if it misses its latency target.
+	shortBacklog = time.Second
 	// worthSending is the least cost of a byte, in seconds, for which other slots are used: 50 ms per MB.
 	worthSending = 50e-9
 	// arrivalWindow is roughly the time over which the arrival rate is averaged.
@@ -120,7 +122,7 @@ func (c *Slots) Learn(s Sample) {
 	}
 	needed := c.needed(s)
 	if c.roughlyMeasured() {
-		c.judge()
+		c.judge(!s.Behind || float64(s.Backlog) < c.rate*shortBacklog.Seconds())
 		c.grow(needed)
 	}
 	c.shrink(needed, s)
@@ -178,7 +180,7 @@ func (c *Slots) speed(slots int, w Work) float64 {
 }
 
 // judge ends the trial once its gain is known.
-func (c *Slots) judge() {
+func (c *Slots) judge(keepsUp bool) {
 	if c.trial == nil {
 		return
 	}
@@ -190,7 +192,7 @@ func (c *Slots) judge() {
 	case step < leastStep:
 	case gain >= (1+step)/2 && allCame, gain >= leastGain && c.wellMeasured():
 		c.trial, c.pause = nil, 0
-	case c.limit == Source: // the slots may be why the stream keeps up
+	case keepsUp: // the slots may be why the stream keeps up
 		c.trial = nil
 	case c.wellMeasured():
 		c.pause = min(max(2*c.pause, firstPause), longestPause)

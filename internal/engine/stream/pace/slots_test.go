@@ -107,3 +107,15 @@ func TestNoiseIsNoGain(t *testing.T) {
 		t.Errorf("the slots were %v, want 8", got)
 	}
 }
+
+// Slow commits make all results overdue. The speed is that of the input, so it says nothing about the slots.
+func TestOverdueStreamKeepsItsSlots(t *testing.T) {
+	c := Slots{Most: 8}
+	for range 10 {
+		work := Work{Elapsed: time.Second, Slices: 10, Bytes: 900, Steps: seconds(0.9), Sink: seconds(0.9)}
+		c.Learn(Sample{Work: work, Slots: c.Wanted(), Arrived: 900, Backlog: 300, Behind: true, Cost: 1e-3})
+	}
+	if c.Wanted() != 2 || c.Futile() {
+		t.Errorf("it wants %d slots, want 2; futile: %v", c.Wanted(), c.Futile())
+	}
+}

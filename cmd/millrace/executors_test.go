@@ -60,6 +60,7 @@ func TestStreamsOnManyWorkers(t *testing.T) {
 	s := newStreamCluster(parallel(t, map[string]string{"waiting.py": waitingFunction}))
 	stop := s.produce()
 	defer stop()
+	defer s.explainFailure()
 	s.follow("copy", "", "kafka: {brokers: ['"+s.kafka.Address+"'], topics: [copy]}")
 	s.follow("windows", ", {sql: \"SELECT time_bucket(INTERVAL '1 minute', ts) AS t, count(*) AS n, sum(id) AS sum FROM input GROUP BY t\"}", s.table("windows"))
 	faults := streamFaults[:3]
@@ -113,6 +114,16 @@ func (s *streamCluster) must(err error) {
 	s.Helper()
 	if err != nil {
 		s.Fatal(err)
+	}
+}
+
+// explainFailure logs what the leader knows about each stream.
+func (s *streamCluster) explainFailure() {
+	if !s.Failed() {
+		return
+	}
+	for name := range s.jobs {
+		s.Logf("%s: %v", name, s.status(name))
 	}
 }
 
@@ -207,7 +218,9 @@ func (s *streamCluster) readFiles() (numbers []int) {
 	return numbers
 }
 
-func (s *streamCluster) database() string { return "postgres://postgres@" + s.postgres.Address + "/postgres" }
+func (s *streamCluster) database() string {
+	return "postgres://postgres@" + s.postgres.Address + "/postgres"
+}
 
 func (s *streamCluster) table(name string) string {
 	return fmt.Sprintf("postgres: {url: '%s', table: %s}", s.database(), name)

@@ -2829,7 +2829,8 @@ type SqlStep struct {
 	Members []string `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
 	// The tables that the query reads in addition to `batch`.
 	Tables []*Table `protobuf:"bytes,6,rep,name=tables,proto3" json:"tables,omitempty"`
-	// The time that the query's clocks show, in microseconds since 1970; 0 if it reads no clock.
+	// The time that the query's clocks show, in microseconds since 1970; 0 if it reads no clock,
+	// and -1 if its clocks run, as in a stream.
 	NowUnixMicros int64 `protobuf:"varint,7,opt,name=now_unix_micros,json=nowUnixMicros,proto3" json:"now_unix_micros,omitempty"`
 	// The query is recursive, so it may scan a table once for each iteration.
 	Recursive bool `protobuf:"varint,8,opt,name=recursive,proto3" json:"recursive,omitempty"`

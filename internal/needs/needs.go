@@ -122,7 +122,9 @@ func (s Sum) Admits(n *pb.Needs) bool {
 	if s.GPUs+more == 0 {
 		return Includes(s.Labels, n.GetLabels()) || Includes(n.GetLabels(), s.Labels)
 	}
-	return s.GPUs > 0 && Includes(s.Labels, n.GetLabels()) || more > 0 && Includes(n.GetLabels(), s.Labels)
+	fitsOurGPUs := s.GPUs > 0 && Includes(s.Labels, n.GetLabels())
+	fitsItsGPUs := more > 0 && Includes(n.GetLabels(), s.Labels)
+	return fitsOurGPUs || fitsItsGPUs
 }
 
 // Includes reports whether a set of labels has all of some others.

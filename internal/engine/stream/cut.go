@@ -17,6 +17,16 @@ func spreads(plan *pb.StreamStep) bool {
 	})
 }
 
+// firstSliceBytes returns the size of the first slice. It is one record, because a call may be slow. But a
+// program such as sort sees where its input ends, and should get a few lines together.
+func firstSliceBytes(plan *pb.StreamStep) int64 {
+	readsBatches := func(s *pb.Step) bool { return s.GetCommand() != nil && !s.GetCommand().GetEach() }
+	if slices.ContainsFunc(plan.GetRows(), readsBatches) {
+		return 1 << 10
+	}
+	return 1
+}
+
 // nextSlice returns how many bytes the next slice may have, and how long a record waits for it to fill.
 func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
 	if spreads(k.plan) {

@@ -89,7 +89,8 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 		tables: &tables{readers: map[string]tableReader{}, snapshots: map[string]*snapshot{}},
 		pace:   pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
 	}
-	k.crew, k.own, k.slices.Target = newCrew(k.learn), &ownExecutor{steps: k.stateless}, k.pace.Ceiling
+	k.crew, k.own = newCrew(k.learn), &ownExecutor{steps: k.stateless}
+	k.slices = pace.Slices{Target: k.pace.Ceiling, First: firstSliceBytes(plan)}
 	k.crew.queue.Speculate, k.crew.queue.Lanes = job.GetSpec().GetSpeculate(), lanes(plan, job)
 	k.crew.executors[k.crew.queue.Join(true)] = k.own
 	k.clock.Patient = follow.GetIdle() == nil && follow.GetUntil() == ""

@@ -25,6 +25,8 @@ const (
 type Slices struct {
 	// Target is the latency target.
 	Target time.Duration
+	// First is the size in bytes that a slice may have before anything is measured.
+	First int64
 
 	count             int
 	recent            []timing
@@ -80,18 +82,17 @@ func intercept(timings []timing, mean timing) (low, high float64) {
 	return at - doubt, at + doubt
 }
 
-// Size returns how many bytes the next slice may have. A slice has at least one record, and the first has
-// only one.
+// Size returns how many bytes the next slice may have. A slice has at least one record.
 func (s *Slices) Size(behind bool) int64 {
 	if s.count == 0 {
-		return 1
+		return max(s.First, 1)
 	}
 	work := max(min(sliceShare*s.Target.Seconds(), within.Seconds())-s.fixed, s.fixed)
 	if behind {
 		commit := min(s.commits[0], s.commits[1], within) // one slow commit doesn't count
 		work = max(work, max(backlogSlice, commit.Seconds())-s.fixed, backlogWork*s.fixed)
 	}
-	size := min(work/s.perByte, growth*s.largest)
+	size := min(work/s.perByte, max(growth*s.largest, float64(s.First)))
 	if behind && s.count > 1 && !s.revealing() {
 		size = max(size, 2*s.largest)
 	}

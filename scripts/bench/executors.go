@@ -58,8 +58,9 @@ var trials = []trial{
 
 const (
 	trialTarget = 200 * time.Millisecond
-	// A trial is measured from trialSettles until trialEnds, which includes the end of its first leases.
-	trialSettles, trialEnds = 12 * time.Second, 24 * time.Second
+	// A trial is measured from trialSettles until trialEnds, which includes the end of its first leases. Before
+	// that, it clears the backlog from its start on one slot.
+	trialSettles, trialEnds = 18 * time.Second, 30 * time.Second
 )
 
 // trialRun is a trial in progress.

@@ -55,16 +55,26 @@ func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
 // feed cuts the slices that are due, while executors have room. It returns when the next is due, or zero
 // if that depends on news.
 func (l *lease) feed(now time.Time) time.Time {
+	enlarged := l.enlargedSlice()
 	for l.crew.dispatch(now) && !l.halted() {
 		due, most := l.nextCut(now)
 		if !due.Equal(now) {
 			return due
 		}
-		if !l.tablesReady(now) || !l.cut(l.takeCalls(most, now.Add(-l.delay)), now) {
+		if !l.tablesReady(now) || !l.cut(l.takeCalls(max(most, enlarged), now.Add(-l.delay)), now) {
 			break
 		}
 	}
 	return time.Time{}
+}
+
+// enlargedSlice returns the size of slices at which the slots take all waiting bytes; 0 if slices don't grow.
+func (k *keeper) enlargedSlice() int64 {
+	if !spreads(k.plan) || k.delay > 0 {
+		return 0
+	}
+	size, _, _, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
+	return k.slices.Enlarged(size / int64(max(k.crew.queue.Slots(), k.crew.queue.Lanes)))
 }
 
 // cut adds pieces to the queue as one slice, and reports whether there were any.

@@ -99,6 +99,12 @@ func (s *Slices) Size(behind bool) int64 {
 	return int64(max(min(size, maxBytes), 1))
 }
 
+// Enlarged returns the size of a slice while some bytes wait for each slot, up to its size in a backlog. No slice
+// is sent during a commit, so slices of a fixed size would leave executors idle while records wait.
+func (s *Slices) Enlarged(waiting int64) int64 {
+	return min(s.Size(false)+waiting, s.Size(true))
+}
+
 // Cost returns the seconds that a byte takes in a full slice; 0 until that is known.
 func (s *Slices) Cost(behind bool) float64 {
 	if s.count < 2 {

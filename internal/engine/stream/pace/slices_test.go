@@ -49,3 +49,15 @@ func TestSlicesLastThroughCommits(t *testing.T) {
 		}
 	}
 }
+
+func TestSlicesGrowWithTheWaitingBytes(t *testing.T) {
+	s := Slices{Target: 200 * time.Millisecond}
+	for _, bytes := range []int64{10, 20, 40, 80} {
+		s.Learn(bytes, time.Duration(bytes)*time.Millisecond)
+	}
+	for waiting, want := range map[int64]int64{0: 40, 30: 70, 10_000: 200} {
+		if got := s.Enlarged(waiting); got < want-1 || got > want {
+			t.Errorf("with %d waiting bytes, a slice has %d, want %d", waiting, got, want)
+		}
+	}
+}

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // fakeCoordinator is a coordinator with scripted responses.
@@ -73,6 +74,7 @@ func (f *fakeCoordinator) client(t *testing.T) *Client {
 
 // An error keeps its fields across gRPC, so no caller has to parse its text.
 func TestErrorsCrossProcesses(t *testing.T) {
+	longtest.Skip(t)
 	failure := &pb.Failure{Message: "exit status 3", ExitStatus: 3, Detail: "boom"}
 	for code := range Code(len(codeInfos)) {
 		if code == NotLeader {

@@ -4,6 +4,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestListAndCancelByUser(t *testing.T) {
@@ -30,6 +32,7 @@ func TestListAndCancelByUser(t *testing.T) {
 // A ban holds on the standby, before and after it takes over. A login that named only
 // the first coordinator finds the second.
 func TestABanHoldsOnEveryCoordinator(t *testing.T) {
+	longtest.Skip(t)
 	w := newWorld(t, nil)
 	w.run("", "certs", "pki")
 	first := w.cluster("--pki", "pki", "--store", "store")

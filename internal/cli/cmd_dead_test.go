@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	outputs "github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // fakeWorker is a worker that processes nothing, and reports the dead letters that a test gives it.
@@ -193,6 +194,7 @@ func TestTruncatedRecordsAreNotExported(t *testing.T) {
 
 // A record that fails a program is found, exported in the job's encoding, fixed and run again.
 func TestDeadLettersAreFixedAndRerun(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	c := newWorld(t, map[string]string{
 		"a.csv": "Title\n(of two lines)\nk;v\n" + strings.Repeat("x;1\n", 500) + "\xe9;-1\n" + strings.Repeat("x;1\n", 500),

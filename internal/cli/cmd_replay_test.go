@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // envScript prints its batch's environment variables. It fails if the input has a negative number.
@@ -84,6 +85,7 @@ func TestAReplayedLetterKeepsItsOffset(t *testing.T) {
 
 // Any range of the input can be replayed. The job's output folder doesn't change.
 func TestAPartOfAFileIsReplayed(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	c := newWorld(t, map[string]string{"a.txt": numbers(100), "b.txt": "b\n"}).cluster()
 	c.worker("w1")

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -65,6 +66,7 @@ func TestRetriedRecordsTakeTheirPlaces(t *testing.T) {
 
 // An aggregate includes the retried records, even after a restart of the coordinator.
 func TestRetriedRecordsAreAddedUp(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	ports, err := storetest.FreePorts(2) // fixed ports, for the restart
 	if err != nil {
@@ -95,6 +97,7 @@ func (c *cluster) restart(args ...string) {
 
 // A retry leaves committed files unchanged. Each retry writes to a new folder beside them.
 func TestRetriedRecordsGetAFolderOfTheirOwn(t *testing.T) {
+	longtest.Skip(t)
 	c := breaking(t)
 	id := c.submitPicky("--output", "out")
 	c.write("broken", "n0321\n")
@@ -134,6 +137,7 @@ func (c *cluster) parts(folder string) string {
 
 // A retry that fails changes nothing, and says why.
 func TestARetryThatFailsChangesNothing(t *testing.T) {
+	longtest.Skip(t)
 	c := breaking(t)
 	id := c.submitPicky()
 	before := c.ask("result", id)
@@ -179,6 +183,7 @@ func wantRuns(t *testing.T, dir string) {
 
 // A failed job keeps its uploads and its finished output files, also across a restart.
 func TestAFailedJobContinues(t *testing.T) {
+	longtest.Skip(t)
 	ports, err := storetest.FreePorts(2)
 	if err != nil {
 		t.Fatal(err)

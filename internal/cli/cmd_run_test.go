@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // needSQL skips a test if the build has no SQL.
@@ -117,6 +118,7 @@ func TestBatchesWithoutResultRows(t *testing.T) {
 
 // Each of the first batches may have bad records.
 func TestBadRecordsEverywhere(t *testing.T) {
+	longtest.Skip(t)
 	var lines strings.Builder
 	for i := range 1000 {
 		fmt.Fprintln(&lines, i, map[bool]string{true: "BAD"}[i%20 == 10])
@@ -130,6 +132,7 @@ func TestBadRecordsEverywhere(t *testing.T) {
 
 // Values after the sample that determined the types are neither rounded nor lost.
 func TestValuesAfterTheSample(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	w := newWorld(t, map[string]string{
 		"late.csv":  "k,v\n" + strings.Repeat("a,1\n", 600_000) + "b,9.99\n",
@@ -448,6 +451,7 @@ func TestWarmProgramsWithoutAnswer(t *testing.T) {
 
 // After a kill, the next run repeats only the last batches, which were not in the log yet.
 func TestRunContinuesAfterACrash(t *testing.T) {
+	longtest.Skip(t)
 	const last = 200
 	var lines strings.Builder
 	for n := range last {

@@ -17,10 +17,12 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // A job outlives its coordinator, and a copy of the store is a backup of it.
 func TestStoreIsChecked(t *testing.T) {
+	longtest.Skip(t)
 	w := newWorld(t, books)
 	store := filepath.Join(w.dir, "store")
 	c := w.cluster("--store", store)

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestSubmitAndComeBack(t *testing.T) {
@@ -51,6 +52,7 @@ func TestSubmitWithAKeyIsOnce(t *testing.T) {
 
 // A job on a cluster has the same output and exit status as a local run.
 func TestSubmitAndWaitIsRun(t *testing.T) {
+	longtest.Skip(t)
 	c := bookCluster(t)
 	c.write("job.yaml", "source: {range: {to: 100}}\nstages: [{command: wc -l}]\nbatch: {batches: 4}\n")
 	for _, args := range [][]string{
@@ -78,6 +80,7 @@ func TestSubmitAndWaitIsRun(t *testing.T) {
 }
 
 func TestSubmitSQL(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	c := bookCluster(t)
 	c.write("a.csv", "k,v,d\nx,1,2024-01-31\ny,2,2024-02-01\nx,3,\n")
@@ -151,6 +154,7 @@ func TestSubmitTakesSmallInputAlong(t *testing.T) {
 
 // An interruption ends the waiting, but not the job.
 func TestInterruptEndsTheWaiting(t *testing.T) {
+	longtest.Skip(t)
 	c := bookCluster(t)
 	for _, args := range [][]string{{"submit", "--wait", "--function", "nobody", "books/a.txt"}, {"watch"}} {
 		if args[0] == "watch" {
@@ -170,6 +174,7 @@ func TestInterruptEndsTheWaiting(t *testing.T) {
 }
 
 func TestInterruptCancelsWhereThatIsWanted(t *testing.T) {
+	longtest.Skip(t)
 	c := bookCluster(t)
 	cmd := c.client("submit", "--wait", "--cancel-on-interrupt", "--function", "nobody", "books/a.txt")
 	c.want(c.interrupted(cmd, "waits: ", syscall.SIGTERM), 143, "", "interrupted")
@@ -253,6 +258,7 @@ func TestPatternsInAnOddFolder(t *testing.T) {
 
 // Inputs that the client copies to a temporary folder don't make a repeated submission a new job.
 func TestKeyIsIdempotentWithCopiedInputs(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	c := newWorld(t, map[string]string{"a.csv": "x\n1\n"}).cluster()
 	c.worker("w1")

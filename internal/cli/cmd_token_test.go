@@ -43,6 +43,7 @@ func (c *cluster) write(file, text string) {
 // A worker and a user join with tokens and run a job. The worker can restart after its token has
 // expired. Finally both are banned.
 func TestJoiningByToken(t *testing.T) {
+	longtest.Skip(t)
 	c := tlsCluster(t)
 	c.token("worker.token", "--role", "worker")
 	c.token("anna.token", "--role", "client", "--name", "anna", "--group", "data")

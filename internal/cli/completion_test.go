@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // completions returns what a shell is offered for the last word of a command line. It asks again
@@ -22,6 +24,7 @@ func completions(w *world, run func(...string) outcome, words ...string) string 
 }
 
 func TestJobsAndWorkersComplete(t *testing.T) {
+	longtest.Skip(t)
 	c := newWorld(t, books).cluster()
 	c.worker("w1", "--label", "rack=7")
 	c.worker("w`reboot`") // bash would run it
@@ -70,6 +73,7 @@ func TestCompletionUsesCertificates(t *testing.T) {
 }
 
 func TestCompletionIsSilentAfterAnError(t *testing.T) {
+	longtest.Skip(t)
 	w := newWorld(t, nil)
 	hung, err := net.Listen("tcp", "127.0.0.1:0") // it never answers
 	if err != nil {

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // eventList is the content of an --events file.
@@ -56,6 +57,7 @@ func programOutput(e *pb.Event) string { return e.GetProgramOutput().GetText() }
 func deadLetter(e *pb.Event) string    { return e.GetDeadLetter().GetRecord() }
 
 func TestEventsOfAJob(t *testing.T) {
+	longtest.Skip(t)
 	c := newWorld(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n"}).cluster()
 	c.worker("w1")
 	job := []string{"--retries", "0", "--max-bad", "1", "--shell", "--command", `read x; echo "saw $x" >&2; [ $x = good ] && echo $x`, "?.txt"}
@@ -199,6 +201,7 @@ func TestReportsHideEnvironmentValues(t *testing.T) {
 }
 
 func TestARetryEmitsOnlyItsOwnProgramOutput(t *testing.T) {
+	longtest.Skip(t)
 	c := newWorld(t, map[string]string{"a.txt": "a\n", "word": "first"}).cluster()
 	c.worker("w1")
 	command := `w=$(cat "$(dirname "$MILLRACE_FILE")/word"); echo "$w" >&2; [ "$w" = second ]`

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -38,6 +39,7 @@ func TestManyFilesInOneProcess(t *testing.T) {
 // A dead letter of a listed file is replayed and retried by the next coordinator. A file that was
 // added since is left out, and a changed one fails the retry.
 func TestManyFilesAreRetried(t *testing.T) {
+	longtest.Skip(t)
 	ports, err := storetest.FreePorts(2)
 	if err != nil {
 		t.Fatal(err)
@@ -68,6 +70,7 @@ func TestManyFilesAreRetried(t *testing.T) {
 
 // A bad record fails the job first, so that a new worker can continue it after the damage.
 func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
+	longtest.Skip(t)
 	c := manyFilesWorld(t).cluster("--store", "store")
 	first := c.worker("w1", "--slots", "1")
 	job := []string{"--retries", "0", "--batch-files", "600", "--command", c.script("picky.sh"), "in"}
@@ -105,6 +108,7 @@ func TestManyFilesAreRestarted(t *testing.T) {
 
 // The job's spec, its first stage's context and its last lease are too large for a message.
 func TestLargeMessagesGoThroughTheStore(t *testing.T) {
+	longtest.Skip(t)
 	padding := strings.Repeat("x", 100<<10)
 	env := fmt.Sprintf("{A: %s, B: %[1]s, C: %[1]s, D: %[1]s, E: %[1]s, F: %[1]s}", padding)
 	c := newWorld(t, map[string]string{"job.yaml": "source: {range: {to: 12}}\nbatch: {batches: 12}\nretries: 0\nstages:\n" +
@@ -142,6 +146,7 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 
 // The job and its plan are each larger than gRPC reads at once.
 func TestALargeJobAndItsPlanArriveInPieces(t *testing.T) {
+	longtest.Skip(t)
 	job := "source: {records: [a, b]}\nstages:\n"
 	for range 8 {
 		job += "- command: cat\n  command_options:\n    env:\n"

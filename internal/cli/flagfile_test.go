@@ -7,9 +7,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestNoFlagOverwritesOtherData(t *testing.T) {
+	longtest.Skip(t)
 	files := map[string]string{"a.csv": "x\n1\n2\n", "b.csv": "x\n3\n", "data.json": `{"file":"a"}` + "\n", "object.json": "{}\n", "in/empty.txt": ""}
 	w := newWorld(t, files)
 	if err := os.Symlink("in/empty.txt", filepath.Join(w.dir, "link")); err != nil {
@@ -78,6 +81,7 @@ func TestAFlagReplacesOnlyItsOwnOutput(t *testing.T) {
 }
 
 func TestDeadExportKeepsAnExistingFile(t *testing.T) {
+	longtest.Skip(t)
 	c := breaking(t)
 	id := c.submitPicky()
 	c.write("fixed.txt", "corrected by hand, and longer than the export\n")

@@ -9,6 +9,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 var graphFiles = map[string]string{
@@ -84,6 +86,7 @@ func TestIterationsThatFail(t *testing.T) {
 
 // The Python function kills the process, which is both coordinator and worker, in the third round.
 func TestAnIterationContinuesAfterACrash(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skipf("SKIPPED: %v", err)
@@ -179,6 +182,7 @@ func pageRank(links [][]string) map[string]float64 {
 }
 
 func TestResultsOfEarlierJobs(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	c := newWorld(t, graphFiles).cluster()
 	c.worker("w")

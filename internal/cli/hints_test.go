@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // wantHelp runs a job with a mistake that is not in its records, and checks the advice.
@@ -81,6 +83,7 @@ func TestSkippedLinesAreReported(t *testing.T) {
 
 // A value after the sample that could be misread is an error, which names the flag that helps.
 func TestAmbiguousValuesAfterTheSampleAreErrors(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	many := "a,b\n# checked\n" + strings.Repeat("x,1\n", 700_000)
 	w := newWorld(t, map[string]string{"hash.csv": many + "#f00,2\n", "plus.csv": many + "y,+43\n"})

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // shop has orders in folders of Parquet files, and smaller tables of text.
@@ -52,6 +53,7 @@ const salesByLand = `SELECT name, year, sum(o.n) AS total FROM 'orders/*/*.parqu
 	JOIN read_csv('lands/*') l USING (country) WHERE year > 2020 GROUP BY ALL ORDER BY ALL`
 
 func TestQueriesNameFiles(t *testing.T) {
+	longtest.Skip(t)
 	w, answer := shop(t)
 	for _, c := range []struct {
 		query, duckdb string
@@ -111,6 +113,7 @@ func TestATableRestartsItsJob(t *testing.T) {
 }
 
 func TestNamedFilesOnACluster(t *testing.T) {
+	longtest.Skip(t)
 	w, answer := shop(t)
 	c := w.cluster()
 	c.worker("w")

@@ -1,9 +1,14 @@
 package cli
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
 
 // The names that Millrace adds hide none of the user's, and all batches see one time.
 func TestNamesAndClocks(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	w := newWorld(t, map[string]string{
 		"t.csv": "a,b\n1,30\n2,20\n3,10\n4,1000\n5,1000\n6,1000\n7,1000\n", "u.csv": "a,today\n2,2020-01-01\n3,2020-01-01\n",

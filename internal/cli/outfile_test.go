@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func (w *world) contentOf(name string) string {
@@ -25,6 +27,7 @@ func (w *world) wantContent(name, want string) {
 }
 
 func TestOutputFileFormats(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in/a.csv": "k,v\nx,1\n", "in/b.csv": "k,v\ny,2\n"})
 	for name, start := range map[string]string{

@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // partitions returns the content of each subfolder's file. A subfolder must have only one.
@@ -72,6 +73,7 @@ var oddValues = [][2]string{
 }
 
 func TestOddValuesAreReadBack(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	var values, folders []string
 	for _, odd := range oddValues {
@@ -104,6 +106,7 @@ func TestOddValuesAreReadBack(t *testing.T) {
 }
 
 func TestPartitionsOfEveryKindOfResult(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	const odd = `SELECT k::ENUM('b', 'a') AS k, 'x'::ENUM('x') AS e, n::HUGEINT << 125 AS h, '101'::BIT AS b, INTERVAL 1 MONTH AS i, n AS h FROM input WHERE n = 1`
 	w := newWorld(t, map[string]string{
@@ -148,6 +151,7 @@ func TestImpossiblePartitionsWriteNothing(t *testing.T) {
 
 // The names are long, so that the batch's list of files is too large for its outcome.
 func TestARetryWritesAllPartitions(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	c := breaking(t)
 	c.write("job.yaml", "source: {files: [a.txt]}\nlimits: {max_bad: 9}\nretries: 0\nsink: {files: {folder: out, partition_by: [k]}}\nstages:\n"+

@@ -5,9 +5,12 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestReaderFunctionsGiveDuckDBsAnswer(t *testing.T) {
+	longtest.Skip(t)
 	w, answer := shop(t)
 	if err := os.Mkdir(filepath.Join(w.dir, "k=7"), 0o700); err != nil {
 		t.Fatal(err)

@@ -3,6 +3,8 @@ package cli
 import (
 	"os/exec"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // These jobs need no DuckDB, so they also run in a build without cgo.
@@ -59,6 +61,7 @@ func TestDeclaredCSVHasOneHeader(t *testing.T) {
 
 // A job that keeps no result advances only as that is read, so its end can't be awaited after a read error.
 func TestAnUnreadableResultEndsTheWait(t *testing.T) {
+	longtest.Skip(t)
 	c := newWorld(t, map[string]string{"1.txt": "a\n", "2.txt": "b\n"}).cluster()
 	c.worker("w1")
 	job := []string{"--shell", "--command", "read x; [ $x = a ] || sleep 1000; echo $x", "?.txt"}

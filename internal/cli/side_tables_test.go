@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -63,6 +64,7 @@ func TestTablesBesideTheInput(t *testing.T) {
 
 // A stream with groups gives its steps snapshots of their tables. Each run takes the current ones.
 func TestTablesOfAStreamWithGroups(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in.txt": "2\n", "words.txt": "a\n", "users/land=AT/1.csv": "id\n2\n", "job.yaml": `
 source: {files: [in.txt]}

@@ -12,6 +12,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // started starts a job, and waits until its program is running. It returns the process, with the rest
@@ -63,6 +65,7 @@ func TestInterruptCancels(t *testing.T) {
 
 // A second signal ends the process, even if a function never returns.
 func TestTheSecondSignalEndsAtOnce(t *testing.T) {
+	longtest.Skip(t)
 	w := newWorld(t, books)
 	cmd, _, _ := w.started("run", "--function", "forever", "books/a.txt")
 	for _, signal := range []syscall.Signal{syscall.SIGINT, syscall.SIGTERM} {

@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // openTerminal returns the two sides of a new pseudo-terminal.
@@ -55,6 +57,7 @@ func (w *world) onTerminal(cmd *exec.Cmd, started func()) string {
 }
 
 func TestAnotherUsersResultCannotControlTheTerminal(t *testing.T) {
+	longtest.Skip(t)
 	const escape, filtered = "a\x1b[2Jb", "a?[2Jb"
 	w := newWorld(t, map[string]string{"e.txt": escape + "\n"})
 	w.run("", "certs", "pki")

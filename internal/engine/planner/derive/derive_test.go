@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // TestKinds says of what kind queries are, and why those of one batch are.
@@ -80,6 +81,7 @@ func TestKinds(t *testing.T) {
 
 // TestCorners compares queries that the generator does not write.
 func TestCorners(t *testing.T) {
+	longtest.Skip(t)
 	w := openWorld(t)
 	for i, query := range []string{
 		"WITH q(u, v) AS (SELECT k, a FROM input) SELECT u, count(v) FROM q GROUP BY u",

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // keyValues has, for each type, values that are equal but differ in their bytes, or that sort unlike their bytes.
@@ -27,6 +29,7 @@ var keyValues = map[string]string{
 
 // An exchange keeps the order of ORDER BY, and brings equal keys together.
 func TestEveryTypeAsAKey(t *testing.T) {
+	longtest.Skip(t)
 	t.Parallel()
 	f, untested := &fleet{world: openWorld(t)}, slices.Clone(rangeTypes)
 	for typ, values := range keyValues {

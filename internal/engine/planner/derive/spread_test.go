@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 var spreadSeeds = flag.Int("spread-seeds", 8, "how many random joins TestSpreadRandomJoins tries")
@@ -232,6 +233,7 @@ func TestSpreadUsesMeasuredSizes(t *testing.T) {
 
 // TestSpreadEveryWay runs the cases in which distributed engines have gone wrong.
 func TestSpreadEveryWay(t *testing.T) {
+	longtest.Skip(t)
 	f := openFleet(t)
 	for _, query := range []string{
 		"SELECT a.id, b.id FROM input a JOIN b ON a.k = b.k AND b.w > 9 WHERE a.v > 5 AND a.s <> 'v1'",

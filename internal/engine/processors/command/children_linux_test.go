@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // patience is how long a process may take to go: far longer than it ever does.
@@ -107,6 +108,7 @@ func TestCancelKillsEverything(t *testing.T) {
 }
 
 func TestTimeoutKillsAProgramThatIgnoresSignals(t *testing.T) {
+	longtest.Skip(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	err := shell(t, nil, `trap '' TERM INT HUP; while :; do sleep 1; done`).Run(ctx, &newAttempt(t).Attempt, texts(""), &sink{})

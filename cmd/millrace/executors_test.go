@@ -162,7 +162,7 @@ func (s *streamCluster) send() {
 	s.client.Produce(s.Context(), &kgo.Record{Topic: "numbers", Partition: int32(n % partitions), Value: value}, nil)
 }
 
-// await waits for a condition while the producer goes on. It fails at once if a stream has ended.
+// await waits for a condition while the producer continues. It fails at once if a stream has ended.
 func (s *streamCluster) await(what string, is func() bool) {
 	s.Helper()
 	s.eventually(what, func() bool {
@@ -188,7 +188,7 @@ func (s *streamCluster) awaitExecutors() {
 func (s *streamCluster) awaitNewResults() {
 	s.Helper()
 	sent := s.sent.Load()
-	s.await("the stream goes on", func() bool { return s.copied.Load() > sent })
+	s.await("the stream continues", func() bool { return s.copied.Load() > sent })
 }
 
 func (s *streamCluster) number(row []byte) int {

@@ -145,7 +145,8 @@ func (l *Ledger) fairTurns(w *workers.Worker) iter.Seq[*job] {
 		var streams []*job // of one share, by compareRunning
 		yieldBefore := func(j *job) bool {
 			for ; len(streams) > 0; streams = streams[1:] {
-				if s := streams[0]; j != nil && j.share == s.share && (l.lacksExecutor(j.work) || compareRunning(j, s) < 0) {
+				sameShare := j != nil && j.share == streams[0].share
+				if sameShare && (l.lacksExecutor(j.work) || compareRunning(j, streams[0]) < 0) {
 					break
 				}
 				if !yield(streams[0]) {

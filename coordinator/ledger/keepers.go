@@ -59,7 +59,8 @@ func (l *Ledger) fillSeat(w *workers.Worker) bool {
 		h.seats = slices.Delete(h.seats, 0, 1)
 		k, t := s.job.work, l.nextKeeper(s.job)
 		lacksGPUs := k.needs.GPUs > 0 && l.freeGPUs(k, w) == 0
-		if t == nil || lacksGPUs || s.job.user.full() || !l.maySit(t, w) {
+		fits := t != nil && !lacksGPUs
+		if !fits || s.job.user.full() || !l.maySit(t, w) {
 			continue
 		}
 		if other := l.unseatedBy(s.job, w); other != nil {

@@ -34,7 +34,8 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 	if x != nil && x.worker != w {
 		x = nil
 	}
-	if x != nil && x.executes() || x == nil && o.Kind == plan.KindExecute {
+	unknownExecutor := x == nil && o.Kind == plan.KindExecute
+	if unknownExecutor || x != nil && x.executes() {
 		l.promise(Acknowledge{w.Worker, w.Session, fence, ""})
 		if x != nil {
 			l.executorReported(x, o)

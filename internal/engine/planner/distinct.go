@@ -74,7 +74,7 @@ func (b *builder) checkAfterDistinct(w *derive.Window) error {
 	return nil
 }
 
-// addGroupTime adds the time of a query's groups. After a DISTINCT, that step replaces those that follow the keys.
+// addGroupTime adds the time of a query's groups. After a DISTINCT, that step replaces the steps after the keys.
 func (b *builder) addGroupTime(w *derive.Window) {
 	if b.distinct == nil {
 		b.addTime(w)

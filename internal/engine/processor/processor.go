@@ -251,7 +251,7 @@ type Attempt struct {
 	Delivered func(*pb.Counters)
 	// Last reports that the input of a serial stage has ended, so no batch follows.
 	Last func()
-	// FinishOutput stores the output of a serial stage while its step goes on, without further writes. It may be nil.
+	// FinishOutput stores the output of a serial stage while its step continues, without further writes. It may be nil.
 	FinishOutput func() error
 	// Executes means that the lease runs slices for a stream's keeper.
 	Executes bool

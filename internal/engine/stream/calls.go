@@ -127,7 +127,8 @@ func (c *callingStep) refuseAllAlike(a *processor.Attempt) func(processor.Mark, 
 // after each failure, so a broken function would in time set the whole input aside.
 func (k *keeper) checkFirstRecords(got *answer) error {
 	failed := int64(len(got.bad))
-	if k.Passed = k.Passed || got.records > failed || got.late > 0; k.Passed || failed == 0 || k.allMayFail() {
+	k.Passed = k.Passed || got.records > failed || got.late > 0
+	if k.Passed || failed == 0 || k.allMayFail() {
 		return nil
 	}
 	if k.Failed += failed; k.Failed <= allAlike {

@@ -137,5 +137,6 @@ func (k *keeper) skipGone(missing sources.Positions) error {
 // A job that replaces another always may.
 func (k *keeper) skips(fragment string) bool {
 	rests, known := k.buffer.Fragments()[fragment]
-	return (!known || !rests.IsZero()) && (k.prepares() || k.job.GetSpec().GetFollow().GetOnGap() == pb.Gap_GAP_SKIP)
+	maySkip := k.prepares() || k.job.GetSpec().GetFollow().GetOnGap() == pb.Gap_GAP_SKIP
+	return maySkip && (!known || !rests.IsZero())
 }

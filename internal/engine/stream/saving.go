@@ -83,7 +83,7 @@ func (l *lease) holdsResultsUp() bool {
 	return live && !mustWait && l.kept.size() >= largeRows
 }
 
-// saveWhileFollowing writes a checkpoint, and goes on with later records meanwhile. A new keeper replays these
+// saveWhileFollowing writes a checkpoint, and continues with later records meanwhile. A new keeper replays these
 // records, as it does all between a checkpoint and the sink's mark.
 func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 	write, err := l.beginSave(l.ctx, to)

@@ -176,7 +176,7 @@ func (v *server) start(ctx context.Context, a *processor.Attempt) error {
 type idleServers struct {
 	lock    sync.Mutex
 	idle    []*server
-	unended sync.WaitGroup // the idle ones, and those that are being closed
+	unended sync.WaitGroup // idle or being closed
 }
 
 // take returns the latest server with some GPUs, or nil.

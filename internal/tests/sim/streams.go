@@ -13,7 +13,7 @@ import (
 )
 
 // While the leases of a serial job run, a keeper passes records through the real queue and clock. Its
-// executors are those that the real ledger leases. Answers get lost, come twice, come late, and reach a
+// executors are leased by the real ledger. Answers get lost, come twice, come late, and reach a
 // later keeper. The keeper has no state, so it continues from the sink's mark without a replay.
 
 const (

@@ -107,7 +107,7 @@ func (c *Clock) Update(quiet map[string]time.Time, heard time.Time) {
 }
 
 // Watermark returns the watermark: the time of the slowest fragment. An idle fragment is at the time
-// when the source was last heard from. If all are idle, time goes on from the newest record, so that a pause
+// when the source was last heard from. If all are idle, time continues from the newest record, so that a pause
 // in old data doesn't close its windows. Mark then stays, because older records may still come.
 func (c *Clock) Watermark() (mark Micros, idle bool) {
 	slowest, low := c.Holds()

@@ -27,7 +27,8 @@ func (s *Seen) Add(start, distance int64, key []byte) bool {
 	if !s.add(start, digest) {
 		return false
 	}
-	return distance == 0 || start == Forever || !s.has(start-distance, digest) && !s.has(start+distance, digest)
+	hasNeighbours := distance != 0 && start != Forever
+	return !hasNeighbours || !s.has(start-distance, digest) && !s.has(start+distance, digest)
 }
 
 func (s *Seen) has(start int64, digest []byte) bool {

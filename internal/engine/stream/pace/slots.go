@@ -42,7 +42,7 @@ const (
 	Sink
 )
 
-// Work is what a stream did in some time.
+// Work measures a stream over some time.
 type Work struct {
 	Elapsed time.Duration
 	// Slices and Bytes count the answered input.

@@ -5,7 +5,7 @@ import "time"
 // measureEvery is how often a source is asked where its fragments end.
 const measureEvery = 250 * time.Millisecond
 
-// flow is what a source knows about the input that it has not read yet. Under backpressure, the rate of
+// flow describes the input that a source has not read yet. Under backpressure, the rate of
 // reading only shows the speed of the job.
 type flow struct {
 	measured bool    // the source reports arrivals; otherwise the input arrives when it is read

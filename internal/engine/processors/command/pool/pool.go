@@ -66,7 +66,8 @@ func (p *Pool) Step(job *pb.JobContext, planned *pb.Step, makeStep func(gpus []s
 		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
 	}
 	inLanes := s.streams() && api.SharesProcess(planned.GetPython().GetFunction(), planned.GetPython().GetOptions())
-	s.shared = job.GetStage().GetCalls().GetShared() || inLanes || s.slots == 0 && s.share == 0
+	hasNoSlot := s.slots == 0 && s.share == 0
+	s.shared = job.GetStage().GetCalls().GetShared() || inLanes || hasNoSlot
 	return s
 }
 

@@ -272,6 +272,7 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 	h.leases = append(h.leases, x)
 	if x.keeps() {
 		h.keepers++
+		l.newWork = true // other workers may now get its executors
 	}
 	l.fillSlots(w)
 	h.stalled = h.stalled && !x.running

@@ -123,7 +123,7 @@ func (c *callingStep) refuseAllAlike(a *processor.Attempt) func(processor.Mark, 
 	}
 }
 
-// checkFirstRecords fails if all of a job's first records are bad. Each slot checks that too, but counts anew
+// checkFirstRecords fails if all of a job's first records are bad. Each slot checks that too, but resets its count
 // after each failure, so a broken function would in time set the whole input aside.
 func (k *keeper) checkFirstRecords(got *answer) error {
 	failed := int64(len(got.bad))

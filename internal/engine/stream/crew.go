@@ -37,7 +37,7 @@ type crew struct {
 
 	queue     *queue.Queue[*task]
 	executors map[queue.ExecutorID]executor
-	learn     func(bytes int64, took time.Duration) // is told of each answer that counts
+	learn     func(bytes int64, took time.Duration) // called with the first answer of each slice
 	failed    bool                                  // a slice has failed, so later ones are of no use
 
 	lock   sync.Mutex

@@ -224,7 +224,7 @@ func (j *job) maxBad(o *pb.Outcome) uint64 {
 	if j.MaxBad().Share == 0 || j.Plan == nil {
 		return j.MaxBad().Records
 	}
-	if k := j.work; k.overRecords() { // the share refers to this stage's own records
+	if k := j.oldest(); k.overRecords() { // the share refers to this stage's own records
 		return uint64(j.badRecords()-k.durable.Sum.GetRecordsSkipped()) + j.MaxBad().Of(float64(k.durable.Width))
 	}
 	var all, allowed int64
@@ -235,7 +235,7 @@ func (j *job) maxBad(o *pb.Outcome) uint64 {
 	}
 	for n, g := range j.Scans() {
 		done, in, out := g.Done.Size, g.Sum.GetRecordsIn(), g.Sum.GetRecordsOut()
-		grows := g == j.work.durable && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindSetAside)
+		grows := n == int(o.GetRange().GetStage()) && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindSetAside)
 		if grows {
 			done, in, out = done+plan.Position(o.Range.To-o.Range.From), in+o.Counters.GetRecordsIn(), out+o.Counters.GetRecordsOut()
 		}
@@ -256,7 +256,7 @@ func (j *job) maxBad(o *pb.Outcome) uint64 {
 // failed batches. Each one costs several attempts, so a stage that fails on most records would take days
 // to reach the input's end. It is the percentage of twice the records that the input seems to have.
 func (j *job) hopeless() uint64 {
-	if j.MaxBad().Share == 0 || j.Plan == nil || j.work.overRecords() {
+	if j.MaxBad().Share == 0 || j.Plan == nil || j.oldest().overRecords() {
 		return anyBad
 	}
 	var records, read, size float64

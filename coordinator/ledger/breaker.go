@@ -78,7 +78,7 @@ func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 		b.add(t.from, t.to, api.Fingerprint(failure))
 	}
 	switch {
-	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, k.job.leases):
+	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, k.leases):
 		return
 	case b.until == 0:
 		b.wait, b.reason = l.cfg.BackoffMin, t.lastErr.reason
@@ -114,7 +114,7 @@ func (l *Ledger) breakerBlocks(k *work) bool {
 	if b.until == 0 {
 		return false
 	}
-	trialRuns := k.job.leases > len(k.duplicates) && l.now < b.began.Add(l.cfg.Stuck)
+	trialRuns := k.leases > len(k.duplicates) && l.now < b.began.Add(l.cfg.Stuck)
 	return l.now < b.until || trialRuns
 }
 

@@ -121,7 +121,7 @@ func (l *Ledger) refuseStop(x *lease, w *workers.Worker, o *pb.Outcome) {
 
 // batchStopped handles a successful attempt that ended early. X is its lease, or nil if that has ended.
 func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *pb.Outcome) {
-	k := l.jobs[plan.JobID(o.Range.Job)].work
+	k := l.workOf(plan.RangeOf(o.Range))
 	from, to := plan.Position(o.Stop.At), plan.Position(o.Stop.FailedTo)
 	var failed *task
 	switch {
@@ -143,8 +143,8 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *pb.Outcome) {
 		}
 	}
 	l.newWork = true
-	stageRuns := l.jobs[k.job.ID] == k.job && k.job.work == k     // a LIMIT or too many bad records may have ended it
-	if stageRuns && o.Stop.Failure != nil && k.isFree(from, to) { // otherwise the record has a task, or is done
+	stageRuns := l.jobs[k.job.ID] == k.job && k.job.workAt(k.stage) == k // a LIMIT or too many bad records may have ended it
+	if stageRuns && o.Stop.Failure != nil && k.isFree(from, to) {        // otherwise the record has a task, or is done
 		failed = l.addTask(k, from, to)
 		failed.tries = max(failed.tries, 1)
 	}

@@ -91,11 +91,10 @@ func (l *Ledger) evictStreams(w *workers.Worker) {
 		return
 	}
 	waits := func(t *task) bool { return t.isolated && l.leasable(t) && l.fit(t, w).Kind == why.Alone }
-	i := slices.IndexFunc(j.work.ready, waits)
-	if i < 0 {
+	t := j.findReady(waits)
+	if t == nil {
 		return
 	}
-	t := j.work.ready[i]
 	l.endAll(w, func(*lease) bool { return true }, func(x *lease) { l.end(x, preempted, "another batch must run alone") })
 	l.grant(t, w)
 }

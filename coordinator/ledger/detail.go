@@ -158,7 +158,9 @@ func (l *Ledger) chronicleWanted(j *job) {
 	}
 }
 
-func (l *Ledger) slotsWanted(j *job, at plan.Time) int {
-	leases := l.leasesWanted(j, l.activityOf(j.work, at), max(maxPlaced/len(l.jobs), 1), at)
-	return leases * max(j.work.needs.CPUs, 1)
+func (l *Ledger) slotsWanted(j *job, at plan.Time) (slots int) {
+	for _, x := range l.wantsOf(j, max(maxPlaced/len(l.jobs), 1), at) {
+		slots += x.leases * max(x.work.needs.CPUs, 1)
+	}
+	return slots
 }

@@ -66,6 +66,7 @@
 //   - Does a worker have the cores and GPUs for a batch? room.go.
 //   - Which job keeps its loaded processes? chooseWarm in warm.go.
 //   - How many batches does an exchange get? batches in cut/partitions.go.
+//   - Which stages run at the same time? Open in state/open.go, chooseOf in stages.go.
 //   - Which outputs does a batch read? inputs in reads.go.
 //   - When are a stage's outputs deleted? release in state/graph.go, dropReleased in reads.go.
 //   - Which user and job get the next slot? servedBefore in shares.go.

@@ -131,7 +131,7 @@ func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *task {
 	if !inherited || j == nil || f.Basis < j.Basis {
 		return nil
 	}
-	k := j.work
+	k := j.oldest()
 	if !k.isSerial() || k.stage != r.Stage || len(k.executors.leases) >= l.mostExecutors(k) {
 		return nil
 	}
@@ -146,7 +146,7 @@ func (l *Ledger) fairTurns(w *workers.Worker) iter.Seq[*job] {
 		yieldBefore := func(j *job) bool {
 			for ; len(streams) > 0; streams = streams[1:] {
 				sameShare := j != nil && j.share == streams[0].share
-				if sameShare && (l.lacksExecutor(j.work) || compareRunning(j, streams[0]) < 0) {
+				if sameShare && (l.lacksExecutor(j.oldest()) || compareRunning(j, streams[0]) < 0) {
 					break
 				}
 				if !yield(streams[0]) {
@@ -159,7 +159,7 @@ func (l *Ledger) fairTurns(w *workers.Worker) iter.Seq[*job] {
 			if !yieldBefore(j) {
 				return
 			}
-			if l.lacksExecutor(j.work) {
+			if l.lacksExecutor(j.oldest()) {
 				i, _ := slices.BinarySearchFunc(streams, j, compareRunning)
 				streams = slices.Insert(streams, i, j)
 			} else if !yield(j) {

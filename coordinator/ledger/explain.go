@@ -30,21 +30,23 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	}
 	v.Reasons = l.slowReasons(&v, at)
 	var layout *cut.Layout
-	if j := l.jobs[sj.ID]; j != nil && j.work.stage == 1 {
-		layout = j.work.layout
+	if j := l.jobs[sj.ID]; j != nil && j.workAt(1) != nil {
+		layout = j.workAt(1).layout
 	}
 	v.Stats.Items = v.CountItems(layout)
 	if j := l.jobs[sj.ID]; j != nil {
 		v.Stats.Running, v.Stats.Wasted = int64(j.leases), j.wasted
 		v.Stats.Time.Add(j.time)
 		v.CutOff = j.cutOff
-		l.addRunning(&v, j.work, at)
-		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
-		k := j.work
-		v.Stats.Stream = k.stream
-		if len(k.excluded)+len(k.executors.excluded) > 0 {
-			v.Unable = append(v.Unable, l.unfit(&task{work: k, excluded: k.executors.excluded})...)
+		for _, k := range j.works {
+			l.addRunning(&v, k, at)
+			if v.Unable == nil && len(k.excluded)+len(k.executors.excluded) > 0 {
+				v.Unable = l.unfit(&task{work: k, excluded: k.executors.excluded})
+			}
 		}
+		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
+		k := j.oldest()
+		v.Stats.Stream = k.stream
 		if x := k.keeper(); x != nil {
 			if v.Stats.Status = x.read.GetStatus(); x.task.tries == 1 { // a retry doesn't show the failed attempt's status
 				v.Stats.Status = k.status
@@ -86,10 +88,10 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	if j == nil {
 		return nil
 	}
-	if r := l.blocked(j); r.Kind != why.Nothing {
+	k := j.neediest()
+	if r := l.blocked(k); r.Kind != why.Nothing {
 		return []why.Reason{r}
 	}
-	k := j.work
 	leased, failed, suspects, first, lastError := 0, 0, 0, plan.Never, ""
 	for _, x := range k.tasks.List {
 		switch t := x.Value; {
@@ -121,12 +123,30 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	} else if k.hasUnleased() && k.withheld == 0 && !k.isSerial() {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
 	} else if leased > 0 && !k.isSerial() { // a stream with a lease is running
-		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased})
+		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased + j.leases - k.leases})
 	}
-	if n := k.stage; n > 0 && n < len(k.job.Plan.Stages) && !plan.Scans(k.job.Plan.Stages[n]) {
+	if n := k.stage; n > 0 && j.awaitsInputs(n+1) {
 		reasons = append(reasons, why.Reason{Kind: why.Later, Name: plan.Label(k.job.Plan, n+1), N: int(k.durable.Done.Size), M: int(k.durable.Width)})
 	}
 	return reasons
+}
+
+// neediest returns the work that best explains a job's wait: one that waits for a worker, or else one
+// that waits for anything but its leases.
+func (j *job) neediest() *work {
+	waits := func(k *work) bool { return k.hasUnleased() || len(k.tasks.List) > k.leasedTasks() }
+	return cmp.Or(j.firstOffered(), j.findWork(waits), j.oldest())
+}
+
+// leasedTasks counts the stage's leases without their duplicates.
+func (k *work) leasedTasks() int { return k.leases - len(k.duplicates) }
+
+// awaitsInputs reports whether the job has a stage of that number that reads outputs, and has not begun.
+func (j *job) awaitsInputs(stage int) bool {
+	if stage >= len(j.Stages) || plan.Scans(j.StagePlan(stage)) {
+		return false
+	}
+	return j.workAt(stage) == nil && !j.Stages[stage].Complete()
 }
 
 // hasUnleased reports whether positions that the stage needs are free, or in a ready batch.

@@ -383,7 +383,9 @@ func (l *Ledger) jitter(d time.Duration) time.Duration {
 // worker is no longer available.
 func (l *Ledger) checkAllExcluded() {
 	for _, id := range slices.Sorted(maps.Keys(l.excluding)) {
-		l.checkStageExcluded(l.jobs[id].work)
+		for _, k := range l.jobs[id].works {
+			l.checkStageExcluded(k)
+		}
 	}
 }
 

@@ -45,7 +45,9 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 	}
 	for _, j := range l.jobs {
 		f.Leased += j.leases
-		f.Ready += len(j.work.ready)
+		for _, k := range j.works {
+			f.Ready += len(k.ready)
+		}
 		if j.queue != nil && !j.user.full() {
 			f.Hungry = max(f.Hungry, at.Sub(j.waitingSince))
 		}

@@ -12,29 +12,30 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// blocked returns why no batch of a job may be leased now, if there is a reason.
-func (l *Ledger) blocked(j *job) why.Reason {
-	r := l.jobBlocked(j)
+// blocked returns why no batch of a stage may be leased now, if there is a reason.
+func (l *Ledger) blocked(k *work) why.Reason {
+	j, r := k.job, l.stageBlocked(k)
 	if r.Kind == why.Nothing && j.user.full() {
 		return why.Reason{Kind: why.Quota, Name: j.user.name, N: j.user.quota}
 	}
 	return r
 }
 
-// jobBlocked is blocked without the quota. Jobs stay queued while their user is at the quota.
-func (l *Ledger) jobBlocked(j *job) why.Reason {
+// stageBlocked is blocked without the quota. Jobs stay queued while their user is at the quota.
+func (l *Ledger) stageBlocked(k *work) why.Reason {
+	j := k.job
 	due := j.Submitted.Add(j.Settings.Delay.AsDuration())
 	switch {
 	case j.Uploading:
 		return why.Reason{Kind: why.Uploading}
 	case j.Paused:
 		return why.Reason{Kind: why.Paused}
-	case j.full() || j.leases >= l.coresFor(j.work):
+	case j.full() || j.leases >= l.coresFor(k):
 		return why.Reason{Kind: why.Limit, N: j.leases}
-	case l.now < due && j.work.scans():
+	case l.now < due && k.scans():
 		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}
 	}
-	if k := j.work; l.breakerBlocks(k) {
+	if l.breakerBlocks(k) {
 		return why.Reason{Kind: why.Alike, Name: k.breaker.reason, N: len(k.breaker.failed.List), For: max(k.breaker.until.Sub(l.now), 0)}
 	}
 	return why.Reason{}
@@ -42,7 +43,7 @@ func (l *Ledger) jobBlocked(j *job) why.Reason {
 
 // full reports whether the job is at its concurrency limit.
 func (j *job) full() bool {
-	limit := j.work.concurrency()
+	limit := j.oldest().concurrency()
 	return limit > 0 && j.leases >= limit
 }
 
@@ -52,7 +53,7 @@ func (u *user) full() bool { return u.quota > 0 && u.slots >= u.quota }
 // fit returns the first reason why a worker may not have a batch now, or why.Nothing. Granting and
 // Explain both use it.
 func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
-	if r := l.blocked(t.work.job); r.Kind != why.Nothing {
+	if r := l.blocked(t.work); r.Kind != why.Nothing {
 		return r
 	}
 	if r := l.canFinish(t, w); r.Kind != why.Nothing {
@@ -60,6 +61,9 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	}
 	if t.isolated && w.Leases > 0 || t.wantsAll() && l.occupied(w) {
 		return why.Reason{Kind: why.Alone}
+	}
+	if l.crampedOn(t, w) {
+		return why.Reason{Kind: why.Cramped}
 	}
 	if l.reservedForOthers(w, t) {
 		return why.Reason{Kind: why.Reserved}

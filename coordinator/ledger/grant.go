@@ -86,7 +86,7 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 		if whole != nil && j.Settings.Priority < whole.work.job.Settings.Priority {
 			break
 		}
-		switch t, busy := l.chooseWarm(j.work, w); {
+		switch t, busy := l.chooseOf(j, w); {
 		case t != nil && t.wantsAll() && l.loads[w].reservation.yields(l.now):
 			whole = cmp.Or(whole, t)
 		case t != nil:
@@ -95,7 +95,7 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 		case busy:
 			return false
 		default:
-			l.await(j.work, w)
+			l.await(j.firstOffered(), w)
 		}
 	}
 	if whole != nil {
@@ -281,6 +281,7 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 	l.scheduleCheck(w)
 
 	j := t.work.job
+	t.work.leases++
 	j.leases, j.user.slots, j.waitingSince, j.runnableAt = j.leases+1, j.user.slots+slots, l.now, l.now
 	s := j.share
 	if s.owed {
@@ -499,6 +500,7 @@ func (l *Ledger) settle(x *lease) {
 			l.startWait(s)
 		}
 	}
+	x.task.work.leases--
 	j.leases, j.user.slots = j.leases-1, j.user.slots-x.slots
 	if x.running {
 		j.running -= x.slots

@@ -107,7 +107,7 @@ func (l *Ledger) inviteGuests() {
 // nextGuest returns a ready or new task that a host welcomes, or nil.
 func (l *Ledger) nextGuest(host *lease) *task {
 	k := host.task.work
-	if l.jobBlocked(k.job).Kind != why.Nothing {
+	if l.stageBlocked(k).Kind != why.Nothing {
 		return nil
 	}
 	for _, t := range k.ready {

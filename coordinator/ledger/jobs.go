@@ -20,7 +20,7 @@ import (
 // job is the leader's volatile state of a live job.
 type job struct {
 	*state.Job
-	work          *work // the current stage
+	works         []*work // of the open stages, the oldest first; never empty
 	user          *user
 	share         *share
 	queue         *queue  // nil while the job has nothing to lease
@@ -52,10 +52,13 @@ type job struct {
 	wantedAt  plan.Time // when the chronicle last got the wanted slots
 }
 
-// work is the unfinished part of a job's current stage. Each position is done, in a task, or free.
+// work is the unfinished part of an open stage. Each position is done, in a task, or free.
 type work struct {
 	job        *job
-	stage      int
+	stage      int  // of its ranges
+	opens      int  // the open stage: the same, or the reader of the outputs that it merges
+	offered    bool // it had a batch to lease at the last requeue
+	leases     int  // active ones
 	kind       plan.Kind
 	group      *group
 	needs      needs.Sum // of each lease
@@ -151,7 +154,7 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 		j.batches += uint32(g.Batches)
 	}
 	j.batches = max(j.batches, sj.Numbered)
-	l.beginWork(j)
+	l.openStages(j)
 	if d := sj.Settings.Delay.AsDuration(); d > 0 {
 		l.scheduleJob(j, max(sj.Submitted.Add(d), l.now), l.jobDue)
 	}
@@ -168,11 +171,11 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	return j
 }
 
-// beginWork sets up the job's current stage. Failed ranges keep their bounds. If the stage collects
+// beginWork sets up an open stage. Failed ranges keep their bounds. If the stage collects
 // too many outputs, merges of those come first.
-func (l *Ledger) beginWork(j *job) {
-	stage, g := j.Current()
-	k := &work{job: j, stage: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), basis: l.state.Facts}
+func (l *Ledger) beginWork(j *job, stage int) {
+	g := j.Stages[stage]
+	k := &work{job: j, stage: stage, opens: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), basis: l.state.Facts}
 	k.pace.guess(float64(g.Done.Size), g.Elapsed)
 	merges := l.mergeRanges(k)
 	switch {
@@ -194,11 +197,7 @@ func (l *Ledger) beginWork(j *job) {
 	k.callPace.Calls = k.calls()
 	l.packInputs(k)
 	k.group = l.acquireGroup(k)
-	if j.work != nil {
-		l.keepFindings(j)
-		l.endWork(j)
-	}
-	j.work = k
+	j.works = append(j.works, k)
 	if k.kind == plan.KindMerge {
 		for _, r := range merges {
 			l.makeReady(l.addTask(k, r[0], r[1]))
@@ -224,11 +223,10 @@ func (l *Ledger) beginWork(j *job) {
 	}
 }
 
-// endWork releases what the job's current stage holds in the ledger.
-func (l *Ledger) endWork(j *job) {
-	l.endProcesses(j.work)
-	l.releaseGroup(j.work.group)
-	delete(l.excluding, j.ID)
+// endWork releases what a stage holds in the ledger.
+func (l *Ledger) endWork(k *work) {
+	l.endProcesses(k)
+	l.releaseGroup(k.group)
 }
 
 // mergeRanges returns the ranges of a stage's inputs that should be merged first. Inputs are
@@ -261,12 +259,19 @@ func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
 
 // requeue puts a job into the right queue, or takes it out. Call it after any change to the job.
 func (l *Ledger) requeue(j *job) {
-	ready := l.jobs[j.ID] == j && l.jobBlocked(j).Kind == why.Nothing && j.hasLeasable(l)
-	if j.queue != nil && (!ready || j.queue.group != j.work.group) {
+	live := l.jobs[j.ID] == j
+	for _, k := range j.works {
+		offered := live && l.stageBlocked(k).Kind == why.Nothing && l.hasLeasable(k)
+		l.newWork = l.newWork || offered && !k.offered
+		k.offered = offered
+	}
+	first := j.firstOffered()
+	ready := first != nil
+	if j.queue != nil && (!ready || j.queue.group != first.group) {
 		l.dequeue(j)
 	}
 	if ready && j.queue == nil {
-		l.enqueue(j)
+		l.enqueue(j, first.group)
 	}
 	l.meterWait(j)
 	mayLease := ready && !j.user.full()
@@ -277,19 +282,22 @@ func (l *Ledger) requeue(j *job) {
 
 // needsAll reports whether a ready batch needs a whole worker and can run on w.
 func (l *Ledger) needsAll(j *job, w *workers.Worker) bool {
-	could := func(t *task) bool { return t.wantsAll() && l.leasable(t) && l.canFinish(t, w).Kind == why.Nothing }
-	return slices.ContainsFunc(j.work.ready, could)
+	could := func(t *task) bool {
+		leasable := t.work.offered && l.leasable(t)
+		return t.wantsAll() && leasable && l.canFinish(t, w).Kind == why.Nothing
+	}
+	return j.findReady(could) != nil
 }
 
-// hasLeasable reports whether the job has a batch that could be leased now.
-func (j *job) hasLeasable(l *Ledger) bool {
-	_, _, ok := l.uncut(j.work)
-	return ok || slices.ContainsFunc(j.work.ready, l.leasable) || l.lacksExecutor(j.work)
+// hasLeasable reports whether a stage has a batch that could be leased now.
+func (l *Ledger) hasLeasable(k *work) bool {
+	_, _, ok := l.uncut(k)
+	return ok || slices.ContainsFunc(k.ready, l.leasable) || l.lacksExecutor(k)
 }
 
 // placing reports whether a worker has begun to move the job's files into place. That step can't be
 // cancelled, because the old output may be partly gone.
-func (j *job) placing() bool { return j.work.places() && j.work.begun() }
+func (j *job) placing() bool { return j.oldest().places() && j.oldest().begun() }
 
 // begun reports whether a batch of the stage was leased, or may have been by a previous leader.
 func (k *work) begun() bool {
@@ -302,12 +310,14 @@ func (l *Ledger) jobDue(j *job) {
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassKilledTime, Reason: "the job was not done " + d.String() + " after its submission"})
 		return
 	}
-	if k := j.work; k.tooManyInputs {
+	if k := j.findWork(func(k *work) bool { return k.tooManyInputs }); k != nil {
 		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with --batches or --batch-bytes", plan.Label(k.job.Plan, k.stage), l.cfg.MaxOutputs)
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: reason})
 		return
 	}
-	l.checkStageExcluded(j.work)
+	for _, k := range j.works {
+		l.checkStageExcluded(k)
+	}
 	l.requeue(j)
 }
 
@@ -322,14 +332,14 @@ func (j *job) resumable() bool {
 	switch s := j.Settings; {
 	case j.Consumed():
 		return false
-	case s.Stream || j.work.isSerial(): // a new job continues from its checkpoint instead
+	case s.Stream || j.oldest().isSerial(): // a new job continues from its checkpoint instead
 		return false
 	case j.PlanOnly || j.Uploading: // it has no batches
 		return false
 	case j.Before != nil: // it returns to its earlier result
 		return false
 	}
-	return !j.work.places() // that step follows a listing of the output folder, which would be stale by then
+	return !j.oldest().places() // that step follows a listing of the output folder, which would be stale by then
 }
 
 // places reports whether the stage moves the job's files into the output folder.
@@ -340,13 +350,18 @@ func (k *work) commits() bool { return k.plan != nil && k.plan.Commits }
 
 // closeJob releases the leases and outputs of an ended job, and schedules its expiry.
 func (l *Ledger) closeJob(j *job) {
-	l.keepFindings(j)
-	l.cancelRange(j.work, 0, endOfInput, "the job has ended")
+	for _, k := range j.works {
+		l.keepFindings(k)
+	}
+	l.cancelAll(j, "the job has ended")
 	delete(l.jobs, j.ID)
 	l.keepChronicle(j)
 	l.totals.Ended[j.Phase]++
 	l.requeue(j)
-	l.endWork(j)
+	for _, k := range j.works {
+		l.endWork(k)
+	}
+	delete(l.excluding, j.ID)
 	if j.user.jobs--; j.user.jobs == 0 {
 		delete(l.users, j.user.name)
 	}

@@ -46,7 +46,7 @@ func (l *Ledger) holdSeat(x *lease) {
 
 // nextKeeper returns the batch of a stream that waits for a keeper, or nil.
 func (l *Ledger) nextKeeper(j *job) *task {
-	if k := j.work; j.queue != nil && k.isSerial() && k.keeper() == nil {
+	if k := j.oldest(); j.queue != nil && k.isSerial() && k.keeper() == nil {
 		return l.next(k)
 	}
 	return nil
@@ -57,7 +57,7 @@ func (l *Ledger) fillSeat(w *workers.Worker) bool {
 	for h := l.loads[w]; len(h.seats) > 0; {
 		s := h.seats[0]
 		h.seats = slices.Delete(h.seats, 0, 1)
-		k, t := s.job.work, l.nextKeeper(s.job)
+		k, t := s.job.oldest(), l.nextKeeper(s.job)
 		lacksGPUs := k.needs.GPUs > 0 && l.freeGPUs(k, w) == 0
 		fits := t != nil && !lacksGPUs
 		if !fits || s.job.user.full() || !l.maySit(t, w) {
@@ -86,7 +86,7 @@ func (l *Ledger) maySit(t *task, w *workers.Worker) bool {
 func (l *Ledger) unseatedBy(stream *job, w *workers.Worker) *task {
 	for j := range l.turns(w) {
 		if l.unseats(j, stream) {
-			if t, _ := l.choose(j.work, w); t != nil {
+			if t, _ := l.choose(j.firstOffered(), w); t != nil {
 				return t
 			}
 		}
@@ -96,11 +96,11 @@ func (l *Ledger) unseatedBy(stream *job, w *workers.Worker) *task {
 
 // unseats reports whether a queued job goes before a stream's keeper.
 func (l *Ledger) unseats(j, stream *job) bool {
-	usable := func(x *lease) bool { return j.work.group.missing(x.worker).Kind == why.Nothing }
+	usable := func(x *lease) bool { return j.queue.group.missing(x.worker).Kind == why.Nothing }
 	switch {
 	case plan.JobID(j.Settings.Replaces) == stream.ID:
 		return j.leases == 0
-	case slices.ContainsFunc(stream.work.executors.leases, usable): // they yield first
+	case slices.ContainsFunc(stream.oldest().executors.leases, usable): // they yield first
 		return false
 	case j.share.priority != stream.share.priority:
 		return j.share.priority > stream.share.priority

@@ -40,7 +40,7 @@ type Ledger struct {
 	groups     map[string]*group
 	waiting    []*share            // shares with queued jobs
 	candidates heapOf[*job]        // scratch space of turns
-	excluding  map[plan.JobID]bool // jobs whose current stage has excluded a worker
+	excluding  map[plan.JobID]bool // jobs whose open stages may have excluded a worker
 	leases     map[plan.Fence]*lease
 	hosted     []*work // the stages that have hosts
 	executing  []*work // the stages that have executors

@@ -1,7 +1,6 @@
 package ledger
 
 import (
-	"slices"
 	"strings"
 	"time"
 
@@ -20,10 +19,7 @@ func (k *work) runsOnce() bool {
 
 // runsUsersCode reports whether the stage's batches run a program or a function.
 func (k *work) runsUsersCode() bool {
-	usersCode := func(name string) bool {
-		return strings.HasPrefix(name, program) || strings.HasPrefix(name, "function:") || strings.HasPrefix(name, "python:")
-	}
-	return k.kind == plan.KindProcess && slices.ContainsFunc(k.plan.Requires, usersCode)
+	return k.kind == plan.KindProcess && plan.RunsUsersCode(k.plan)
 }
 
 // runsOnce reports whether the task may be started only once.

@@ -45,7 +45,7 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 	refused := ""
 	if plan.Succeeded(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), x.whyNotOf(o))
-		if refused == "" && o.Stop != nil && !l.jobs[r.Job].work.mayStop() {
+		if refused == "" && o.Stop != nil && !l.workOf(r).mayStop() {
 			l.refuseStop(x, w, o)
 			return
 		}
@@ -119,7 +119,7 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	if f.Basis < l.state.Job(r.Job).Basis {
 		return "it predates the job's retry or restart"
 	}
-	if k := l.jobs[r.Job].work; k.stage != r.Stage || !k.grants(kind) {
+	if k := l.workOf(r); k == nil || !k.grants(kind) {
 		return "it was not requested"
 	}
 	return ""
@@ -135,7 +135,7 @@ func (k *work) grants(kind plan.Kind) bool {
 func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
 	r := plan.RangeOf(o.Range)
 	j := l.jobs[r.Job]
-	k := j.work
+	k := j.workAt(r.Stage)
 	took := o.Elapsed.AsDuration()
 	if x != nil {
 		l.end(x, reported, "")
@@ -257,7 +257,7 @@ func (j *job) whyFatal(o *pb.Outcome) string {
 	}
 	if o.Kind == plan.KindProcess && o.Plan != nil {
 		if err := j.CheckTail(r.Stage, o.Plan); err != nil {
-			return fmt.Sprintf("the new plan of stage %s is broken: %v", j.work.plan.Name, err)
+			return fmt.Sprintf("the new plan of stage %s is broken: %v", j.StagePlan(r.Stage).Name, err)
 		}
 	}
 	if o.Kind == plan.KindHalve && !cutsInside(o) {
@@ -281,8 +281,8 @@ func cutsInside(o *pb.Outcome) bool {
 	return len(o.Cuts) <= 2
 }
 
-// advance continues a job after the range of an outcome is done: it packs outputs, starts the next
-// stage, or closes the job.
+// advance continues a job after the range of an outcome is done: it packs outputs, opens the next
+// stages, or closes the job.
 func (l *Ledger) advance(j *job, k *work, o *pb.Outcome) {
 	l.notifyJob(j.ID)
 	g := k.durable
@@ -295,7 +295,7 @@ func (l *Ledger) advance(j *job, k *work, o *pb.Outcome) {
 	case k.kind == plan.KindMerge && len(k.tasks.List) > 0: // other merges are unfinished
 	case k.kind == plan.KindMerge || g.Complete():
 		l.cancelRange(k, 0, endOfInput, "the records before it are enough")
-		l.beginWork(j)
+		l.openStages(j, k)
 		l.newWork = true
 	default:
 		l.chronicleWanted(j)

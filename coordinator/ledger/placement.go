@@ -65,18 +65,20 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 			m.growths = append(m.growths, growth{pool: p})
 		}
 	}
-	waiting, budget := map[plan.JobID]int{}, maxPlaced
+	var waiting []want
+	budget := maxPlaced
 	for _, sj := range l.state.Jobs {
 		if j := l.jobs[sj.ID]; j != nil {
-			a := l.activityOf(j.work, at)
-			wanted := l.leasesWanted(j, a, max(budget, maxPlaced/len(l.jobs), 1), at)
-			waiting[j.ID], budget = wanted-m.keep(a.running, wanted), budget-wanted
+			for _, x := range l.wantsOf(j, max(budget, maxPlaced/len(l.jobs), 1), at) {
+				budget -= x.leases
+				if x.leases -= m.keep(x.running, x.leases); x.leases > 0 {
+					waiting = append(waiting, x)
+				}
+			}
 		}
 	}
-	for _, sj := range l.state.Jobs {
-		if n := waiting[sj.ID]; n > 0 {
-			m.add(l.jobs[sj.ID].work, n)
-		}
+	for _, x := range waiting {
+		m.add(x.work, x.leases)
 	}
 	return m
 }

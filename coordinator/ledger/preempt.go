@@ -88,10 +88,11 @@ func (l *Ledger) compareVictims(a, b *lease) int {
 
 // canUse reports whether a job of the share lacks only a free slot on the worker.
 func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
-	needsSlot := func(j *job) bool {
-		t := l.next(j.work)
+	lacksSlot := func(k *work) bool {
+		t := l.next(k)
 		return t != nil && slices.Contains([]why.Kind{why.Busy, why.FewSlots}, l.fit(t, w).Kind)
 	}
+	needsSlot := func(j *job) bool { return slices.ContainsFunc(j.works, lacksSlot) }
 	return slices.ContainsFunc(s.queues, func(q *queue) bool {
 		return q.group.missing(w).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)
 	})

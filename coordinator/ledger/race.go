@@ -29,13 +29,13 @@ func (l *Ledger) race() {
 	}
 	l.raceAt = l.now.Add(l.raceIn())
 	l.tickAt(l.raceAt)
-	jobs, slots := l.racing(), 0
+	works, slots := l.racing(), 0
 	for w := range l.loads {
 		slots += w.Slots
 	}
 	for _, h := range []workers.Demand{workers.Idle, workers.Spare} {
 		for w := range l.fleet.WithDemand(h) {
-			t := l.slowest(w, jobs, slots)
+			t := l.slowest(w, works, slots)
 			if t == nil {
 				break // the other workers would most likely find none either
 			}
@@ -44,8 +44,8 @@ func (l *Ledger) race() {
 		}
 	}
 	if !l.catchingUp() {
-		for _, j := range jobs {
-			l.cancelSuperseded(j)
+		for _, k := range works {
+			l.cancelSuperseded(k)
 		}
 	}
 	l.match()
@@ -60,23 +60,23 @@ func (k *work) speculates() bool {
 	return !k.runsUsersCode()
 }
 
-// racing returns the jobs that have leases and allow speculation, sorted by ID.
-func (l *Ledger) racing() (jobs []*job) {
-	found := map[*job]bool{}
+// racing returns the stages that have leases and allow speculation, sorted by job and stage.
+func (l *Ledger) racing() (works []*work) {
+	found := map[*work]bool{}
 	for _, x := range l.leases {
-		if j := x.task.work.job; !found[j] && j.work.speculates() {
-			found[j] = true
-			jobs = append(jobs, j)
+		if k := x.task.work; !found[k] && k.speculates() {
+			found[k] = true
+			works = append(works, k)
 		}
 	}
-	slices.SortFunc(jobs, func(a, b *job) int { return cmp.Compare(a.ID, b.ID) })
-	return jobs
+	slices.SortFunc(works, func(a, b *work) int { return cmp.Or(cmp.Compare(a.job.ID, b.job.ID), cmp.Compare(a.stage, b.stage)) })
+	return works
 }
 
 // cancelSuperseded ends the silent original attempts of split batches when their slots are
 // needed: no slot is free, or a batch waits for their whole worker.
-func (l *Ledger) cancelSuperseded(j *job) {
-	for _, x := range slices.Clone(j.work.duplicates) {
+func (l *Ledger) cancelSuperseded(k *work) {
+	for _, x := range slices.Clone(k.duplicates) {
 		needed := l.fleet.Free == 0 || l.loads[x.worker].reservation.job != nil
 		if needed && l.now.Sub(x.progressAt) > 2*l.cfg.Stuck {
 			l.end(x, superseded, "the batch was split, and its parts need the slot")
@@ -118,10 +118,9 @@ func (l *Ledger) silentFor(x *lease) time.Duration {
 
 // slowest returns the batch on which w would save the most time. It returns nil if none is worth
 // it, or too many leases are duplicates already.
-func (l *Ledger) slowest(w *workers.Worker, jobs []*job, slots int) (found *task) {
+func (l *Ledger) slowest(w *workers.Worker, works []*work, slots int) (found *task) {
 	shared, most := 0, time.Duration(0)
-	for _, j := range jobs {
-		k := j.work
+	for _, k := range works {
 		if k.kind == plan.KindMerge || k.runsOnce() {
 			continue
 		}

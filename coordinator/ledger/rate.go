@@ -55,7 +55,7 @@ func (l *Ledger) permit(j *job) {
 			calls += (due - calls) / 2
 		}
 		r.next = r.next.Add(time.Duration(calls) * r.interval)
-		j.work.permits += calls
+		j.oldest().permits += calls
 		l.order(Permit{ask.Worker, ask.Session, j.ID, calls})
 	}
 	if len(r.asks) > 0 {

@@ -23,13 +23,13 @@ func (k *work) startMeter() {
 
 // waitOf returns the thing that keeps a job from running more batches.
 func (l *Ledger) waitOf(j *job) slow.Wait {
-	switch k := j.work; {
+	switch k := j.oldest(); {
 	case j.queue != nil && j.leases == 0:
 		return slow.Slot
 	case j.queue != nil, j.Paused, j.Phase.Over(), k.isSerial():
 	case k.breaker.until > 0:
 		return slow.Backoff
-	case !k.hasUnleased() && len(k.tasks.List) > j.leases-len(k.duplicates):
+	case !k.hasUnleased() && len(k.tasks.List) > k.leasedTasks():
 		return slow.Backoff
 	case !k.hasUnleased():
 		return slow.Tail
@@ -46,9 +46,14 @@ func (l *Ledger) hasSpareSlots(k *work) bool {
 	return l.fleet.Free > 0 && (k.shared() || k.group.slots > k.job.leases)
 }
 
-// meterWait notes what a job waits for from now on.
+// meterWait notes what a job waits for from now on. The wait counts once, for its oldest stage.
 func (l *Ledger) meterWait(j *job) {
-	j.work.meter.Enter(l.now, l.waitOf(j), j.leases-len(j.work.duplicates))
+	running := j.oldest().leasedTasks()
+	for _, k := range j.works[1:] {
+		k.meter.Enter(l.now, slow.Nothing, k.leasedTasks())
+		running += k.leasedTasks()
+	}
+	j.oldest().meter.Enter(l.now, l.waitOf(j), running)
 }
 
 // meterSlots notes how many batches of a stage could run at once.
@@ -59,15 +64,15 @@ func (x *lease) measured(to plan.Position, records int64, took plan.Duration) sl
 	return slow.Batch{Number: x.task.number, Worker: x.worker.Worker, From: x.task.from, To: to, Slots: x.slots, Records: records, Took: took}
 }
 
-// withCurrentStage adds the findings of a job's current stage to earlier ones.
-func (l *Ledger) withCurrentStage(earlier slow.Findings, j *job, at plan.Time) slow.Findings {
-	k := j.work
+// withStage adds the findings of an open stage to earlier ones.
+func (l *Ledger) withStage(earlier slow.Findings, k *work, at plan.Time) slow.Findings {
+	j := k.job
 	if k.meter.Brief(at) {
 		return earlier
 	}
 	m := slow.Moment{Now: at}
 	m.Error, m.Failures = j.chronicle.MostFailures()
-	for _, x := range l.leasesOf(j) {
+	for _, x := range k.activeLeases() {
 		if age := at.Sub(x.began); x.running && age > m.Oldest.Took {
 			m.Oldest = x.measured(x.task.to, x.read.GetRecords(), age)
 			m.Oldest.Running, m.Oldest.SlowRecord = !j.Phase.Over(), x.slowRecord
@@ -80,9 +85,9 @@ func (l *Ledger) withCurrentStage(earlier slow.Findings, j *job, at plan.Time) s
 }
 
 // keepFindings remembers the findings of a stage that ends.
-func (l *Ledger) keepFindings(j *job) {
-	if found := l.withCurrentStage(l.findings[j.ID], j, l.now); len(found) > 0 {
-		l.findings[j.ID] = found
+func (l *Ledger) keepFindings(k *work) {
+	if found := l.withStage(l.findings[k.job.ID], k, l.now); len(found) > 0 {
+		l.findings[k.job.ID] = found
 	}
 }
 
@@ -91,10 +96,12 @@ func (l *Ledger) slowReasons(v *why.Job, at plan.Time) []*pb.SlowReason {
 	found, elapsed := l.findings[v.ID], v.Stats.Elapsed-v.Stats.Paused
 	switch j := l.jobs[v.ID]; {
 	case j == nil:
-	case j.work.isSerial(): // only a stream's present matters, however long it has run
-		found, elapsed = l.withCurrentStage(nil, j, at), 0
+	case j.oldest().isSerial(): // only a stream's present matters, however long it has run
+		found, elapsed = l.withStage(nil, j.oldest(), at), 0
 	default:
-		found = l.withCurrentStage(found, j, at)
+		for _, k := range j.works {
+			found = l.withStage(found, k, at)
+		}
 	}
 	return found.Reasons(elapsed)
 }

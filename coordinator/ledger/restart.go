@@ -22,10 +22,10 @@ func (x *lease) restartsJob() bool {
 
 // restart starts a job again with the wider column types that an attempt asks for.
 func (l *Ledger) restart(x *lease, o *pb.Outcome) {
-	k, j := x.task.work, x.task.work.job
+	j := x.task.work.job
 	l.end(x, reported, "")
 	j.time.Refused += x.slotTime(o.Elapsed.AsDuration())
-	l.cancelRange(k, 0, endOfInput, "the job starts again with wider types")
+	l.cancelAll(j, "the job starts again with wider types")
 	for _, g := range j.Stages {
 		l.dropOutputs(g.Done.List, 0, endOfInput) // by name: the new run uses the same store folders
 	}
@@ -34,7 +34,7 @@ func (l *Ledger) restart(x *lease, o *pb.Outcome) {
 	l.record(&facts.JobRestarted{Job: uint64(j.ID), Cause: cause, Time: l.takeSlotTime(j), Numbered: j.batches})
 	j.lettersPacked, j.sent = 0, 0
 	j.chronicle.Restart()
-	l.beginWork(j)
+	l.openStages(j, j.works...)
 	l.newWork = true
 	l.requeue(j)
 }

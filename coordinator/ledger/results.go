@@ -82,8 +82,10 @@ func (l *Ledger) outputPacked(e OutputPacked) {
 	}
 	l.record(&facts.RangePacked{Range: e.Range.Proto(), Object: e.Object})
 	if live := l.jobs[j.ID]; live != nil {
-		if live.work.unpacked {
-			l.packInputs(live.work)
+		for _, k := range live.works {
+			if k.unpacked {
+				l.packInputs(k)
+			}
 		}
 		l.requeue(live)
 	}
@@ -161,10 +163,10 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 // retain keeps the outputs that a live job's client has read. It packs the small ones, which would
 // otherwise fill the memory.
 func (l *Ledger) retain(j *job, to plan.Position) {
-	if j == nil || j.work.stage != j.ResultStage() || to <= j.retained {
+	if j == nil || j.oldest().stage != j.ResultStage() || to <= j.retained {
 		return
 	}
-	k := j.work
+	k := j.oldest()
 	l.record(&facts.ResultRead{Range: plan.Range{Job: j.ID, Stage: k.stage, From: j.retained, To: to}.Proto(), Retained: true})
 	done := &k.durable.Done
 	for i := done.After(j.retained - 1); i < len(done.List) && done.List[i].To <= to; i++ {

@@ -39,8 +39,15 @@ func (l *Ledger) leasesOf(j *job) (leases []*lease) {
 	if j == nil || j.leases == 0 {
 		return nil
 	}
-	k := j.work
-	leases = slices.Concat(k.duplicates, k.executors.leases)
+	for _, k := range j.works {
+		leases = append(leases, k.activeLeases()...)
+	}
+	return leases
+}
+
+// activeLeases returns a stage's leases, in no order.
+func (k *work) activeLeases() []*lease {
+	leases := slices.Concat(k.duplicates, k.executors.leases)
 	for _, x := range k.tasks.List {
 		if x.Value.phase == taskLeased {
 			leases = append(leases, x.Value.lease)
@@ -73,11 +80,13 @@ func (l *Ledger) Failing(id plan.JobID) *pb.Lease {
 	if j == nil {
 		return nil
 	}
-	for _, x := range j.work.tasks.List {
-		if t := x.Value; t.lastErr.attempt > 0 {
-			d := l.describe(&lease{task: t, slots: 1})
-			d.Kind, d.Attempt = t.purpose(), t.lastErr.attempt
-			return d
+	for _, k := range j.works {
+		for _, x := range k.tasks.List {
+			if t := x.Value; t.lastErr.attempt > 0 {
+				d := l.describe(&lease{task: t, slots: 1})
+				d.Kind, d.Attempt = t.purpose(), t.lastErr.attempt
+				return d
+			}
 		}
 	}
 	return nil

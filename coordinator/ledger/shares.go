@@ -146,25 +146,25 @@ func (l *Ledger) hasDemand() bool {
 
 // clockFor is the virtual time at which a job joins a queue: that of the job served last, or
 // that of the jobs with the same labels if they are behind.
-func (s *share) clockFor(j *job) float64 {
+func (s *share) clockFor(g *group) float64 {
 	clock := s.clock
 	for _, q := range s.queues {
-		if len(q.group.labels) > 0 && maps.Equal(q.group.labels, j.work.group.labels) {
+		if len(q.group.labels) > 0 && maps.Equal(q.group.labels, g.labels) {
 			clock = min(clock, q.list[0].virtualTime)
 		}
 	}
 	return clock
 }
 
-func (l *Ledger) enqueue(j *job) {
-	s, p := j.share, j.work.group
+func (l *Ledger) enqueue(j *job, p *group) {
+	s := j.share
 	if len(s.queues) == 0 {
 		l.waiting = append(l.waiting, s)
 	}
 	if !s.servable() {
 		l.startWait(s)
 	}
-	j.virtualTime, j.waitingSince = max(j.virtualTime, s.clockFor(j)), l.now
+	j.virtualTime, j.waitingSince = max(j.virtualTime, s.clockFor(p)), l.now
 	if i := slices.IndexFunc(s.queues, func(q *queue) bool { return q.group == p }); i >= 0 {
 		j.queue = s.queues[i]
 	} else {
@@ -196,7 +196,7 @@ func (l *Ledger) dequeue(j *job) {
 // charge adds nanoseconds of work to a job's virtual time. The cost may be negative. A stream only follows
 // the clock, which puts it near the front of its queue; see fairTurns.
 func (j *job) charge(cost int64) {
-	if j.work.isSerial() {
+	if j.oldest().isSerial() {
 		j.virtualTime = j.share.clock
 	} else {
 		j.virtualTime += float64(cost) / float64(j.weight)

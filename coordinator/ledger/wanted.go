@@ -50,10 +50,36 @@ func (l *Ledger) activityOf(k *work, at plan.Time) (a activity) {
 // age is the time for which a lease has run.
 func (x *lease) age(at plan.Time) time.Duration { return at.Sub(cmp.Or(x.began, x.granted)) }
 
-// leasesWanted returns how many batches of a job should run at once. They include the long ones that run
+// want is how many leases a stage should have at once.
+type want struct {
+	work    *work
+	leases  int
+	running []*lease
+}
+
+// wantsOf divides at most that many leases among a job's open stages, the oldest first. A stage that waits
+// behind short batches wants none, because it soon gets their slots.
+func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
+	most = min(most, cmp.Or(j.oldest().concurrency(), most))
+	long := 0
+	for i, k := range j.works {
+		a := l.activityOf(k, at)
+		if i > 0 && long+len(a.running) == 0 {
+			continue
+		}
+		n := a.long
+		if most > 0 {
+			n = l.leasesWanted(k, a, most, at)
+		}
+		wants, most, long = append(wants, want{k, n, a.running}), most-n, long+a.long
+	}
+	return wants
+}
+
+// leasesWanted returns how many batches of a stage should run at once. They include the long ones that run
 // now, and otherwise don't exceed most.
-func (l *Ledger) leasesWanted(j *job, a activity, most int, at plan.Time) int {
-	k := j.work
+func (l *Ledger) leasesWanted(k *work, a activity, most int, at plan.Time) int {
+	j := k.job
 	switch {
 	case j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration()):
 		return len(a.running)
@@ -110,7 +136,9 @@ func (k *work) secondsLeft(a activity) float64 {
 		return perPosition * min(left, float64(g.Done.Size)*float64(k.plan.GetPrefixLimit()-made)/float64(made))
 	}
 	for _, later := range k.job.Stages[k.stage+1:] {
-		left += float64(g.Width) * float64(later.Weight) / float64(max(g.Weight, 1))
+		if k == k.job.oldest() && later.Done.Size == 0 { // each stage counts once
+			left += float64(g.Width) * float64(later.Weight) / float64(max(g.Weight, 1))
+		}
 	}
 	return perPosition * left
 }

@@ -113,7 +113,7 @@ func (l *Ledger) taskToAdopt(w *workers.Worker, h *pb.HeldLease) *task {
 	if l.whyStale(fence, h.Kind, r) != "" || l.state.HasFailed(fence, r) {
 		return nil
 	}
-	k := l.jobs[r.Job].work
+	k := l.workOf(r)
 	var t *task
 	switch known := k.tasks.Get(r.From, r.To); {
 	case known != nil && known.Value.phase != taskLeased:
@@ -142,10 +142,11 @@ func (l *Ledger) withhold(j *job) {
 	if len(l.awaited) == 0 || j.Uploading {
 		return
 	}
-	k := j.work
-	k.withheld = k.durable.HandedOut
-	if k.scans() {
-		k.withheld = k.layout.Start(k.withheld)
+	for _, k := range j.works {
+		k.withheld = k.durable.HandedOut
+		if k.scans() {
+			k.withheld = k.layout.Start(k.withheld)
+		}
 	}
 	l.requeue(j)
 }
@@ -166,7 +167,9 @@ func (l *Ledger) endGrace() {
 	clear(l.awaited)
 	for _, sj := range l.state.Jobs {
 		if j := l.jobs[sj.ID]; j != nil {
-			j.work.withheld = 0
+			for _, k := range j.works {
+				k.withheld = 0
+			}
 			l.requeue(j)
 		}
 	}

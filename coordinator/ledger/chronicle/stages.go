@@ -48,12 +48,12 @@ func (s *stage) addSteps(p *pb.StagePlan, o *pb.Outcome) {
 	}
 }
 
-// shownStages returns the indexes of the current stage and the slowest stages, in ascending order.
+// shownStages returns the indexes of the open stages and the slowest stages, in ascending order.
 func (c *Chronicle) shownStages() []int {
 	var first, others []int
-	current, _ := c.job.Current()
+	open := c.job.Open()
 	for n := 1; n < len(c.job.Stages); n++ {
-		if n == current {
+		if slices.Contains(open, n) {
 			first = append(first, n)
 		} else {
 			others = append(others, n)

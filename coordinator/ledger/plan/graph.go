@@ -4,6 +4,7 @@ import (
 	"iter"
 	"slices"
 	"strconv"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -22,6 +23,14 @@ func HasRecords(s *pb.StagePlan) bool { return Scans(s) || OverRecords(s) }
 
 // Partitioned reports whether a stage's positions are partitions. It is false for nil.
 func Partitioned(s *pb.StagePlan) bool { return s.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS }
+
+// RunsUsersCode reports whether a stage runs a program or a function.
+func RunsUsersCode(s *pb.StagePlan) bool {
+	usersCode := func(name string) bool {
+		return strings.HasPrefix(name, "command:") || strings.HasPrefix(name, "function:") || strings.HasPrefix(name, "python:")
+	}
+	return slices.ContainsFunc(s.Requires, usersCode)
+}
 
 // ScanOf returns the indexes [first, end) of the fragments that a scanning stage reads, in a plan
 // with count fragments. The stage's positions start at 0 in the first one.

@@ -34,14 +34,14 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 	if err != nil {
 		return "it is no longer needed"
 	}
-	switch current, _ := j.Current(); {
+	switch {
 	case !j.hasKind(r.Stage, kind):
 		return "it is none of that kind"
-	case kind == plan.KindMerge && (current != r.Stage+1 || j.Stages[current].Done.Size > 0):
+	case kind == plan.KindMerge && !j.mayMerge(r.Stage):
 		return "it is no longer needed"
 	case kind == plan.KindMerge && (!g.tiles(r.From, r.To) || g.Done.Get(r.From, r.To) != nil):
 		return "its inputs were merged already"
-	case kind != plan.KindMerge && r.Stage > current:
+	case kind != plan.KindMerge && !g.Complete() && !j.IsOpen(r.Stage):
 		return "what it has read is not complete"
 	case kind != plan.KindMerge && g.Done.Overlaps(r.From, r.To):
 		return "the batch is done"

@@ -11,7 +11,7 @@ import (
 type Job struct {
 	*state.Job
 	Stats Stats
-	// Unable are the workers that can't run the job's current stage.
+	// Unable are the workers that can't run an open stage of the job.
 	Unable []Unfit
 	// CutOff counts the attempts that this leader has lost to workers that left.
 	CutOff CutOff

@@ -48,6 +48,7 @@ const (
 	Unable         // it can't run the stage, for the named reason
 	Ending         // its allocation ends before the batch would
 	Alone          // it is busy, and the batch needs all of it
+	Cramped        // other stages of the job hold slots that the batch would use
 	Reserved       // it is reserved for a batch that needs a whole worker
 	GPUsTaken      // its GPUs have no room for the named amount
 	FewSlots       // it has fewer free slots than the stage has cores
@@ -70,6 +71,7 @@ var workerPhrases = [Kinds][2]string{
 	Full:           {"has a full disk", "have full disks"},
 	Unable:         {"can't run it: %s", "can't run it: %s"},
 	Ending:         {"ends too soon for the batch (--until)", "end too soon for the batch (--until)"},
+	Cramped:        {"runs another stage, and the batch waits to use all slots", "run another stage, and the batch waits to use all slots"},
 	Alone:          {"is busy, and the batch must run alone because it may have crashed workers", "are busy, and the batch must run alone because it may have crashed workers"},
 	Reserved:       {"is reserved for a batch that must run alone", "are reserved for batches that must run alone"},
 	LacksGPUs:      {"lacks the %s that the stage needs", "lack the %s that the stage needs"},

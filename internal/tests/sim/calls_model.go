@@ -43,7 +43,7 @@ func (b *checker) checkRace(l *leader, j *state.Job, g ledger.Grant) {
 		return
 	}
 	for _, x := range l.ledger.Leases(j.ID, math.MaxInt, 0) {
-		overlaps := x.Range.From < r.To && r.From < x.Range.To
+		overlaps := x.Range.Stage == r.Stage && x.Range.From < r.To && r.From < x.Range.To
 		if x.Age > 0 && overlaps && x.Kind != plan.KindExecute {
 			b.fail("%v is raced without its job's consent", r)
 		}

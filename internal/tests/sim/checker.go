@@ -249,9 +249,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 		b.fail("%v is done twice: it overlaps [%d,%d)", r, t.done[i].from, t.done[i].to)
 	}
 	t.done = slices.Insert(t.done, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == plan.KindSetAside})
-	if slices.ContainsFunc(j.stages[:r.Stage-1], func(t stageModel) bool { return !t.complete() }) {
-		b.fail("%v is done before an earlier stage", r)
-	}
+	b.checkOrder(j, r)
 	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
 	case f.Plan != nil:
 		b.w.note("replan")

@@ -153,6 +153,7 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 		}
 		reasons := l.ledger.Explain(j.ID)
 		b.checkGathering(l, j, reasons)
+		b.checkOverlap(l, j, reasons)
 		streams := j.StagePlan(len(j.Stages)-1).GetCut().GetSerial() && len(l.ledger.Leases(j.ID, 1, 0)) > 0
 		if len(reasons) == 0 && !streams {
 			b.fail("job %d waits without a reason%s", j.ID, details)

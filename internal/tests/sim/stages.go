@@ -113,14 +113,19 @@ func (j *jobModel) outputsOf(r *pb.Read) (list []piece) {
 	return list
 }
 
-// inputCount returns how many outputs the current stage reads, before any are joined or merged.
-func (j *jobModel) inputCount() (n int) {
-	if i := slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() }); i >= 0 {
+// inputCount returns the most outputs that a stage reads that may run now, before any are joined or merged.
+func (j *jobModel) inputCount() (most int) {
+	for i := range j.stages {
+		if j.stages[i].complete() || j.awaited(i+1) > 0 {
+			continue
+		}
+		n := 0
 		for _, r := range readsOf(j.plan, i+1) {
 			n += len(j.outputsOf(r))
 		}
+		most = max(most, n)
 	}
-	return n
+	return most
 }
 
 // inputHash returns what an attempt at a stage must have read, apart from its files and its
@@ -136,8 +141,8 @@ func (j *jobModel) inputHash(stage int) uint64 {
 }
 
 // checkStageEnd checks a stage that has just finished. Each forwarded output must have gone to
-// exactly one batch, in order. Outputs that no later stage reads must be dropped, unless a retry
-// may use them.
+// exactly one batch, in order. Once all stages up to their last reader are complete, outputs must be
+// dropped, unless a retry may use them.
 func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	t := &j.stages[r.Stage-1]
 	for i, read := range readsOf(j.plan, r.Stage) {
@@ -154,7 +159,8 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 		}
 	}
 	needed := map[int]bool{len(j.stages): true}
-	for n := r.Stage + 1; n <= len(j.stages); n++ {
+	front := j.completePrefix()
+	for n := front + 1; n <= len(j.stages); n++ {
 		for _, read := range readsOf(j.plan, n) {
 			for _, from := range read.Stages {
 				needed[int(from)] = true
@@ -162,7 +168,7 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 		}
 	}
 	job := b.durable.Job(r.Job)
-	for n, g := range job.Stages[:r.Stage+1] {
+	for n, g := range job.Stages[:front+1] {
 		forRetry := hasRecords(j.plan, n) && !job.MaxBad().None()
 		if g.Bytes > 0 && !needed[n] && !forRetry {
 			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)

@@ -1,0 +1,96 @@
+package ledger
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// A job has a work for each open stage. The oldest work is served first, and the others get the slots
+// that it can't use. So a worker seldom returns to a stage whose tables it has unloaded.
+
+// oldest returns the job's oldest work. A stage that runs alone, such as a stream or a commit, has the
+// only one.
+func (j *job) oldest() *work { return j.works[0] }
+
+// workAt returns the work whose leases have ranges of a stage, or nil.
+func (j *job) workAt(stage int) *work {
+	return j.findWork(func(k *work) bool { return k.stage == stage })
+}
+
+// firstOffered returns the oldest work with a batch to lease, or nil.
+func (j *job) firstOffered() *work {
+	return j.findWork(func(k *work) bool { return k.offered })
+}
+
+// findWork returns the oldest work that matches, or nil.
+func (j *job) findWork(match func(*work) bool) *work {
+	if i := slices.IndexFunc(j.works, match); i >= 0 {
+		return j.works[i]
+	}
+	return nil
+}
+
+// findReady returns the job's first ready batch that matches, or nil.
+func (j *job) findReady(match func(*task) bool) *task {
+	for _, k := range j.works {
+		if i := slices.IndexFunc(k.ready, match); i >= 0 {
+			return k.ready[i]
+		}
+	}
+	return nil
+}
+
+// workOf returns the work for a range of a live job, or nil.
+func (l *Ledger) workOf(r plan.Range) *work { return l.jobs[r.Job].workAt(r.Stage) }
+
+// openStages ends some works of a job, and begins a work for each open stage without one.
+func (l *Ledger) openStages(j *job, ended ...*work) {
+	j.works = slices.DeleteFunc(slices.Clone(j.works), func(k *work) bool { return slices.Contains(ended, k) })
+	if len(j.works) == 0 {
+		delete(l.excluding, j.ID)
+	}
+	for _, stage := range j.Open() {
+		if j.findWork(func(k *work) bool { return k.opens == stage }) == nil {
+			l.beginWork(j, stage)
+		}
+	}
+	for _, k := range ended { // last, so that the new works can take over their groups
+		l.keepFindings(k)
+		l.endWork(k)
+	}
+}
+
+// cancelAll ends all leases of a job, and drops its tasks.
+func (l *Ledger) cancelAll(j *job, reason string) {
+	for _, k := range j.works {
+		l.cancelRange(k, 0, endOfInput, reason)
+	}
+}
+
+// chooseOf is chooseWarm for the first work of a job that has a batch for the worker.
+func (l *Ledger) chooseOf(j *job, w *workers.Worker) (t *task, busy bool) {
+	for _, k := range j.works {
+		if !k.offered {
+			continue
+		}
+		if t, busy = l.chooseWarm(k, w); t != nil || busy {
+			break
+		}
+	}
+	return t, busy
+}
+
+// crampedOn reports whether a large batch would take a worker's free slots while other stages of its
+// job hold some. It would keep those few slots to its end, so it waits for the others.
+func (l *Ledger) crampedOn(t *task, w *workers.Worker) bool {
+	k := t.work
+	if k.job.leases == k.leases || w.Leases == 0 || w.Slots == 1 {
+		return false
+	}
+	if t.uncut {
+		t = new(l.cutFor(k, w, t.from, t.to))
+	}
+	return l.takesFreeSlots(t) && l.bytesOf(t) >= l.cfg.LoneBytes && l.runsOn(k.job, w)
+}

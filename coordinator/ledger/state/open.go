@@ -1,0 +1,105 @@
+package state
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// A stage is open while its batches may run. That follows from the plan and the complete stages, so
+// every leader finds the same open stages. An open stage stays open until it is complete.
+
+// lookAhead is how many stages, from the first incomplete one, may be open. It bounds the work for
+// each lease, and the outputs that wait in the store for their readers.
+const lookAhead = 32
+
+// Open returns the open stages, ascending. The first incomplete stage is always open.
+func (j *Job) Open() []int {
+	first, g := j.Current()
+	if g == nil {
+		return nil
+	}
+	open := []int{first}
+	for n := first + 1; n < min(first+lookAhead, len(j.Stages)); n++ {
+		if j.opensBeside(first, n) {
+			open = append(open, n)
+		}
+	}
+	return open
+}
+
+// IsOpen reports whether a stage is open.
+func (j *Job) IsOpen(stage int) bool {
+	first, _ := j.Current()
+	return stage == first || stage > first && j.opensBeside(first, stage)
+}
+
+// opensBeside reports whether a stage after the first incomplete one is open.
+func (j *Job) opensBeside(first, stage int) bool {
+	if stage >= first+lookAhead || j.Stages[stage].Complete() || j.runsAlone(stage) {
+		return false
+	}
+	for n := first; n < stage; n++ {
+		if !j.Stages[n].Complete() && j.waitsFor(stage, n) {
+			return false
+		}
+	}
+	return true
+}
+
+// runsAlone reports whether a stage runs after all earlier stages, and before all later ones.
+func (j *Job) runsAlone(stage int) bool {
+	switch s := j.StagePlan(stage); {
+	case s == nil || s.Replans: // it decides on the later stages
+		return true
+	case s.Commits || stage == len(j.Stages)-1: // the user sees its results
+		return true
+	default: // side effects keep the plan's order, and loaded models keep their slots
+		return plan.RunsUsersCode(s) || plan.OverRecords(s)
+	}
+}
+
+// waitsFor reports whether a stage must follow an earlier one. The readers of a mergeable stage take
+// turns, because a merge for one of them would replace the inputs of the other.
+func (j *Job) waitsFor(stage, earlier int) bool {
+	if j.runsAlone(earlier) {
+		return true
+	}
+	return j.readsAny(stage, func(from int) bool {
+		return from == earlier || mergeable(j.StagePlan(from)) && j.reads(earlier, from)
+	})
+}
+
+// mergeable reports whether a stage's outputs may be merged before they are read.
+func mergeable(s *pb.StagePlan) bool {
+	return s.Combine != nil || s.Output == pb.OutputKind_OUTPUT_KIND_KEYED
+}
+
+// openReader returns the open stage that reads a mergeable stage, or nil.
+func (j *Job) openReader(from int) *Stage {
+	for _, n := range j.Open() {
+		if n > from && j.reads(n, from) {
+			return j.Stages[n]
+		}
+	}
+	return nil
+}
+
+// mayMerge reports whether a stage's outputs have an open reader that has finished no batch.
+func (j *Job) mayMerge(stage int) bool {
+	reader := j.openReader(stage)
+	return reader != nil && reader.Done.Size == 0
+}
+
+// reads reports whether a stage reads the outputs of another.
+func (j *Job) reads(stage, from int) bool {
+	return j.readsAny(stage, func(n int) bool { return n == from })
+}
+
+// readsAny reports whether a stage reads the outputs of a stage that matches.
+func (j *Job) readsAny(stage int, match func(from int) bool) bool {
+	return slices.ContainsFunc(plan.Reads(j.Plan, stage), func(r *pb.Read) bool {
+		return slices.ContainsFunc(r.Stages, func(from uint32) bool { return match(int(from)) })
+	})
+}

@@ -669,7 +669,7 @@ type JobDetail struct {
 	Running []*RunningBatch `protobuf:"bytes,6,rep,name=running,proto3" json:"running,omitempty"`
 	// The whole source in order, in at most 400 cells of equal size.
 	Strip []*StripCell `protobuf:"bytes,7,rep,name=strip,proto3" json:"strip,omitempty"`
-	// At most 100 stages: the current one, and those that took the longest; in the plan's order.
+	// At most 100 stages: the running ones, and those that took the longest; in the plan's order.
 	Stages []*StageStats `protobuf:"bytes,8,rep,name=stages,proto3" json:"stages,omitempty"`
 	// The number of all stages.
 	StageCount uint32 `protobuf:"varint,9,opt,name=stage_count,json=stageCount,proto3" json:"stage_count,omitempty"`

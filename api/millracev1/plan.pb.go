@@ -90,7 +90,8 @@ const (
 	ReadMode_READ_MODE_ALL ReadMode = 1
 	// Each output goes to one batch, in order. The coordinator selects them.
 	ReadMode_READ_MODE_FORWARD ReadMode = 2
-	// The outputs are keyed by partition number. A batch reads the partitions in its range.
+	// The outputs are keyed by a partition number below 65,536. A stage's positions are equal shares
+	// of the bytes of all its hashed reads. Every batch computes the same bounds from their indexes.
 	ReadMode_READ_MODE_HASH ReadMode = 3
 	// The outputs are keyed by sort key. Each partition is a range of keys, and all have about the
 	// same size. Equal keys are in one partition. Every batch computes the same bounds from the
@@ -455,6 +456,10 @@ const (
 	FunctionPhase_FUNCTION_PHASE_COMBINE FunctionPhase = 2
 	// Merge sorted outputs with the function's combiner into the result.
 	FunctionPhase_FUNCTION_PHASE_REDUCE FunctionPhase = 3
+	// Like MAP, but write a keyed output for a range exchange.
+	FunctionPhase_FUNCTION_PHASE_SCATTER FunctionPhase = 4
+	// Combine the values in a range of that exchange into a part of the result.
+	FunctionPhase_FUNCTION_PHASE_GATHER FunctionPhase = 5
 )
 
 // Enum value maps for FunctionPhase.
@@ -464,12 +469,16 @@ var (
 		1: "FUNCTION_PHASE_MAP",
 		2: "FUNCTION_PHASE_COMBINE",
 		3: "FUNCTION_PHASE_REDUCE",
+		4: "FUNCTION_PHASE_SCATTER",
+		5: "FUNCTION_PHASE_GATHER",
 	}
 	FunctionPhase_value = map[string]int32{
 		"FUNCTION_PHASE_UNSPECIFIED": 0,
 		"FUNCTION_PHASE_MAP":         1,
 		"FUNCTION_PHASE_COMBINE":     2,
 		"FUNCTION_PHASE_REDUCE":      3,
+		"FUNCTION_PHASE_SCATTER":     4,
+		"FUNCTION_PHASE_GATHER":      5,
 	}
 )
 
@@ -507,7 +516,8 @@ type Plan struct {
 	// The pieces of the source in source order, then the pieces of the tables that stages split; at
 	// most 1,000,000. Empty if file_list has them.
 	Fragments []*Fragment `protobuf:"bytes,1,rep,name=fragments,proto3" json:"fragments,omitempty"`
-	// The stages. They run one after another, and read fragments or the outputs of earlier stages.
+	// The stages. They read fragments or the outputs of earlier stages. Those that do not depend on
+	// each other may run at the same time.
 	Stages []*StagePlan `protobuf:"bytes,2,rep,name=stages,proto3" json:"stages,omitempty"`
 	// The format of the fragments.
 	Format Format `protobuf:"varint,3,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
@@ -1670,7 +1680,11 @@ type Read struct {
 	// The name under which queries see the records; empty for the input of the first step.
 	Table string `protobuf:"bytes,3,opt,name=table,proto3" json:"table,omitempty"`
 	// The key of a hash or range exchange, for display.
-	Key           string `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
+	Key string `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
+	// The stage joins its hashed reads by `=`, and this read's records of one key need not be in one
+	// batch. Several batches may then divide a large partition of it, and each gets that partition of
+	// the other reads whole. Partition 0 has the NULL keys, which match nothing: all reads divide it.
+	MaySplit      bool `protobuf:"varint,10,opt,name=may_split,json=maySplit,proto3" json:"may_split,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1731,6 +1745,13 @@ func (x *Read) GetKey() string {
 		return x.Key
 	}
 	return ""
+}
+
+func (x *Read) GetMaySplit() bool {
+	if x != nil {
+		return x.MaySplit
+	}
+	return false
 }
 
 // Cut is how a stage's input is cut into batches.
@@ -2266,19 +2287,20 @@ func (x *ReplanStep) GetNowUnixMicros() int64 {
 	return 0
 }
 
-// RepeatStep ends a round, in a stage that replans. To go on, it inserts a copy of the round after
-// its own stage. All stage numbers are from 1.
+// RepeatStep ends a round, in a stage that replans. It leaves the plan as it is. Unless its outcome is
+// the last, the coordinator gives the outputs of `after` to `before`, and runs the round's stages again.
+// All stage numbers are from 1.
 type RepeatStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The round's first stage.
 	First uint32 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
 	// The round's last stage, which has this step.
 	Last uint32 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
-	// The stage whose outputs are the state before the round.
+	// The stage whose outputs are the state before the round. It collects outputs, or reads partitions.
 	Before uint32 `protobuf:"varint,3,opt,name=before,proto3" json:"before,omitempty"`
 	// The stage whose outputs are the state after the round.
 	After uint32 `protobuf:"varint,4,opt,name=after,proto3" json:"after,omitempty"`
-	// The round's number, from 1.
+	// The round's number, from 1. The coordinator sets it in JobContext.stage.
 	Round uint32 `protobuf:"varint,5,opt,name=round,proto3" json:"round,omitempty"`
 	// The most rounds.
 	MaxRounds uint32 `protobuf:"varint,6,opt,name=max_rounds,json=maxRounds,proto3" json:"max_rounds,omitempty"`
@@ -3728,12 +3750,14 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04Scan\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12(\n" +
-	"\x05table\x18\x03 \x01(\v2\x12.millrace.v1.TableR\x05table\"q\n" +
+	"\x05table\x18\x03 \x01(\v2\x12.millrace.v1.TableR\x05table\"\x8e\x01\n" +
 	"\x04Read\x12\x16\n" +
 	"\x06stages\x18\x01 \x03(\rR\x06stages\x12)\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x15.millrace.v1.ReadModeR\x04mode\x12\x14\n" +
 	"\x05table\x18\x03 \x01(\tR\x05table\x12\x10\n" +
-	"\x03key\x18\x04 \x01(\tR\x03key\"\xce\x01\n" +
+	"\x03key\x18\x04 \x01(\tR\x03key\x12\x1b\n" +
+	"\tmay_split\x18\n" +
+	" \x01(\bR\bmaySplit\"\xce\x01\n" +
 	"\x03Cut\x12(\n" +
 	"\x04rule\x18\x01 \x01(\x0e2\x14.millrace.v1.CutRuleR\x04rule\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x1b\n" +
@@ -3932,12 +3956,14 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\vCommitPhase\x12\x1c\n" +
 	"\x18COMMIT_PHASE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11COMMIT_PHASE_LIST\x10\x01\x12\x16\n" +
-	"\x12COMMIT_PHASE_PLACE\x10\x02*~\n" +
+	"\x12COMMIT_PHASE_PLACE\x10\x02*\xb5\x01\n" +
 	"\rFunctionPhase\x12\x1e\n" +
 	"\x1aFUNCTION_PHASE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12FUNCTION_PHASE_MAP\x10\x01\x12\x1a\n" +
 	"\x16FUNCTION_PHASE_COMBINE\x10\x02\x12\x19\n" +
-	"\x15FUNCTION_PHASE_REDUCE\x10\x03B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x15FUNCTION_PHASE_REDUCE\x10\x03\x12\x1a\n" +
+	"\x16FUNCTION_PHASE_SCATTER\x10\x04\x12\x19\n" +
+	"\x15FUNCTION_PHASE_GATHER\x10\x05B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_plan_proto_rawDescOnce sync.Once

@@ -1530,7 +1530,8 @@ type Outcome struct {
 	Cuts []int64 `protobuf:"varint,10,rep,packed,name=cuts,proto3" json:"cuts,omitempty"`
 	// The dead letters, as frames with one DeadLetter each.
 	Letters *Output `protobuf:"bytes,11,opt,name=letters,proto3" json:"letters,omitempty"`
-	// In a serial stage: the input has ended, and this batch is the last.
+	// In a serial stage: the input has ended, and this batch is the last. After a RepeatStep: this
+	// round is the last.
 	Last bool `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`
 	// The attempt failed, probably because a disk is full. For operators only: the
 	// class decides what happens to the batch.

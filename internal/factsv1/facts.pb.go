@@ -1325,7 +1325,7 @@ type RangeDone struct {
 	Time *millracev1.SlotTime `protobuf:"bytes,9,opt,name=time" json:"time,omitempty"`
 	// The result of a planning lease, or the new later stages of a stage that replans.
 	Plan *millracev1.Plan `protobuf:"bytes,10,opt,name=plan" json:"plan,omitempty"`
-	// The stage ends with this range.
+	// The stage, or its iteration, ends with this range.
 	Last          bool `protobuf:"varint,11,opt,name=last" json:"last,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -874,6 +874,7 @@ type Stage struct {
 	Merges         int64                  `protobuf:"varint,18,opt,name=merges" json:"merges,omitempty"`
 	Elapsed        int64                  `protobuf:"varint,19,opt,name=elapsed" json:"elapsed,omitempty"`
 	EarlierBatches int64                  `protobuf:"varint,20,opt,name=earlier_batches,json=earlierBatches" json:"earlier_batches,omitempty"`
+	PastRounds     *Stage                 `protobuf:"bytes,30,opt,name=past_rounds,json=pastRounds" json:"past_rounds,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1046,6 +1047,13 @@ func (x *Stage) GetEarlierBatches() int64 {
 		return x.EarlierBatches
 	}
 	return 0
+}
+
+func (x *Stage) GetPastRounds() *Stage {
+	if x != nil {
+		return x.PastRounds
+	}
+	return nil
 }
 
 // DoneRanges holds a stage's finished ranges with their outputs. A stage may have millions, so
@@ -1299,7 +1307,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06breaks\x18\x06 \x03(\v2\x14.millrace.v1.FailureR\x06breaks\x12\x14\n" +
 	"\x05ended\x18\a \x01(\x03R\x05ended\x12\x16\n" +
 	"\x06rested\x18\b \x01(\x03R\x06rested\x121\n" +
-	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xfd\x04\n" +
+	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xb8\x05\n" +
 	"\x05Stage\x12\x14\n" +
 	"\x05width\x18\x01 \x01(\x03R\x05width\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x03R\x06weight\x12\x18\n" +
@@ -1322,7 +1330,9 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\abatches\x18\x11 \x01(\x03R\abatches\x12\x16\n" +
 	"\x06merges\x18\x12 \x01(\x03R\x06merges\x12\x18\n" +
 	"\aelapsed\x18\x13 \x01(\x03R\aelapsed\x12'\n" +
-	"\x0fearlier_batches\x18\x14 \x01(\x03R\x0eearlierBatches\"r\n" +
+	"\x0fearlier_batches\x18\x14 \x01(\x03R\x0eearlierBatches\x129\n" +
+	"\vpast_rounds\x18\x1e \x01(\v2\x18.millrace.facts.v1.StageR\n" +
+	"pastRounds\"r\n" +
 	"\n" +
 	"DoneRanges\x12\x16\n" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
@@ -1399,15 +1409,16 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	9,  // 21: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
 	16, // 22: millrace.facts.v1.Stage.aside_sum:type_name -> millrace.v1.Counters
 	16, // 23: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
-	17, // 24: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.v1.Output
-	18, // 25: millrace.facts.v1.FailedRange.reported:type_name -> millrace.v1.Fence
-	19, // 26: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	15, // 27: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	28, // [28:28] is the sub-list for method output_type
-	28, // [28:28] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	7,  // 24: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
+	17, // 25: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.v1.Output
+	18, // 26: millrace.facts.v1.FailedRange.reported:type_name -> millrace.v1.Fence
+	19, // 27: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	15, // 28: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	29, // [29:29] is the sub-list for method output_type
+	29, // [29:29] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }

@@ -105,6 +105,7 @@ func DefaultConfig() Config {
 		Sizes: cut.Sizes{
 			Target: time.Second, Least: 40 * time.Millisecond,
 			First: 8 << 20, Min: 256 << 10, Max: 64 << 20, Exchange: 128 << 20,
+			Piece: 256 << 10, FanIn: 128, MergeCost: 32,
 			FirstRecords: 10_000, MinRecords: 1, MaxRecords: 8_000_000, MaxFiles: 2048,
 		},
 		Grace: 10 * time.Second, StandStill: 200 * time.Millisecond,

@@ -171,18 +171,18 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	return j
 }
 
-// beginWork sets up an open stage. Failed ranges keep their bounds. If the stage collects
+// beginWork sets up an open stage. Failed ranges keep their bounds. If the stage reads
 // too many outputs, merges of those come first.
 func (l *Ledger) beginWork(j *job, stage int) {
 	g := j.Stages[stage]
 	k := &work{job: j, stage: stage, opens: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), basis: l.state.Facts}
 	k.pace.guess(float64(g.Done.Size), g.Elapsed)
-	merges := l.mergeRanges(k)
+	from, merges := l.merges(k)
 	switch {
 	case stage == 0:
 		k.kind = plan.KindPlan
 	case len(merges) > 0:
-		k.stage, k.kind, k.durable, k.plan = stage-1, plan.KindMerge, j.Stages[stage-1], j.StagePlan(stage-1)
+		k.stage, k.kind, k.durable, k.plan = from, plan.KindMerge, j.Stages[from], j.StagePlan(from)
 		k.reads = plan.Reads(j.Plan, stage) // only to pack them
 	default:
 		l.measureInputs(k)
@@ -227,34 +227,6 @@ func (l *Ledger) beginWork(j *job, stage int) {
 func (l *Ledger) endWork(k *work) {
 	l.endProcesses(k)
 	l.releaseGroup(k.group)
-}
-
-// mergeRanges returns the ranges of a stage's inputs that should be merged first. Inputs are
-// merged only if they are many and large in total, and their stage has a combiner.
-func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
-	if k.stage < 2 || !plan.Collects(k.job.Plan, k.stage) {
-		return nil
-	}
-	before := k.job.Stages[k.stage-1]
-	if k.job.StagePlan(k.stage-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
-		return nil
-	}
-	large := before.Bytes / int64(l.cfg.MergeFanIn) // a merge would only copy a larger output
-	list := before.Done.List
-	joins := func(first, next int) bool { // a retry must still be able to undo the set-aside ranges
-		return list[next].Value.GetBytes() <= large && !before.Aside.Overlaps(list[first].From, list[next].To)
-	}
-	for i := 0; i < len(list); {
-		n := i
-		for n < min(len(list), i+l.cfg.MergeFanIn) && joins(i, n) {
-			n++
-		}
-		if n-i >= 2 {
-			runs = append(runs, [2]plan.Position{list[i].From, list[n-1].To})
-		}
-		i = max(n, i+1)
-	}
-	return runs
 }
 
 // requeue puts a job into the right queue, or takes it out. Call it after any change to the job.

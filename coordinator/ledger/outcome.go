@@ -178,7 +178,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
 	if k.isSerial() {
 		l.dropOutputs(k.durable.Done.List, 0, r.From)
 	}
-	if k.kind == plan.KindMerge && j.MayRestart() { // dropReleased won't know these names
+	if k.dropsMerged() {
 		l.dropOutputs(k.durable.Done.List, r.From, r.To)
 	}
 	if l.now.Sub(j.timeLogged) >= time.Second || k.mayEndWith(r) { // the job's last fact must have all of its time

@@ -13,6 +13,7 @@ import (
 //
 //	fragments=EXTENT[r][w][:CUT…]     r: records; w: whole
 //	stages=RULE[^N][!][>][+]          ^N: LIMIT N; !: commits; >: serial; +: may be merged
+//	keyed=STAGE                       these stages have keyed outputs
 //	calls=[stop][,final][,shared]     the last stage makes calls
 //
 // RULE is late, one, batches:N, records:N, bytes:N, collect or replan. See graphOf for inputs.
@@ -45,6 +46,9 @@ func makePlan(a args) *pb.Plan {
 		s.Cut = &pb.Cut{Rule: rules[rule], Size: n, MaxFiles: uint32(a.num("files")), Serial: serial, LeastBytes: a.num("least")}
 		if s.Replans = rule == "replan"; s.Replans || rule == "collect" {
 			s.Input = pb.StageInput_STAGE_INPUT_COLLECT
+		}
+		if slices.Contains(a.list("keyed"), strconv.Itoa(i+1)) {
+			s.Output = pb.OutputKind_OUTPUT_KIND_KEYED
 		}
 		if merge {
 			s.Combine = &pb.Step{}

@@ -12,9 +12,6 @@ import (
 // A stage reads the outputs of complete stages. Packing moves those outputs into objects, but their
 // order and sizes stay the same. So every leader gives a range the same inputs.
 
-// maxOutputBytes caps a size that a worker reports, so that the sum of MaxOutputs can't overflow.
-const maxOutputBytes = 1 << 40
-
 // scans reports whether the stage's batches read fragments.
 func (k *work) scans() bool { return k.kind == plan.KindProcess && plan.Scans(k.plan) }
 
@@ -41,23 +38,34 @@ func (j *job) outputs(r *pb.Read) iter.Seq2[int, *state.Span] {
 	}
 }
 
-// measureInputs sums the outputs that a stage reads. If they are too many, the job fails in jobDue.
-func (l *Ledger) measureInputs(k *work) {
-	k.reads, k.input = plan.Reads(k.job.Plan, k.stage), cut.Exchange{Cut: k.plan.Cut, Width: k.durable.Width}
-	count := 0
-	for _, r := range k.reads {
-		sum := &k.input.Shared
+// inputOf sums the outputs that a stage reads, and counts them.
+func (j *job) inputOf(stage int) (input cut.Exchange, count int) {
+	input = cut.Exchange{Cut: j.StagePlan(stage).Cut, Width: j.Stages[stage].Width}
+	for _, r := range plan.Reads(j.Plan, stage) {
+		sum := &input.Shared
 		if plan.Divided(r) {
-			sum = &k.input.Divided
+			sum = &input.Divided
 		}
-		for _, x := range k.job.outputs(r) {
-			if count++; count > l.cfg.MaxOutputs {
-				k.reads, k.tooManyInputs = nil, true
-				l.scheduleJob(k.job, l.now, l.jobDue)
-				return
+		input.Keyed = input.Keyed || plan.ByKey(r)
+		for _, x := range j.outputs(r) {
+			if count++; count > mostCounted {
+				return input, count
 			}
-			*sum += min(x.Value.GetBytes(), maxOutputBytes)
+			*sum += cut.OutputBytes(x.Value)
 		}
+	}
+	return input, count
+}
+
+// mostCounted bounds the time and the sums of inputOf. It is above MaxOutputs, because merges may follow.
+const mostCounted = 1 << 22
+
+// measureInputs notes the size of a stage's reads. If they have too many outputs, the job fails in jobDue.
+func (l *Ledger) measureInputs(k *work) {
+	input, count := k.job.inputOf(k.stage)
+	if k.reads, k.input = plan.Reads(k.job.Plan, k.stage), input; count > l.cfg.MaxOutputs {
+		k.reads, k.tooManyInputs = nil, true
+		l.scheduleJob(k.job, l.now, l.jobDue)
 	}
 }
 
@@ -124,7 +132,7 @@ func (t *task) inputs(r *pb.Read) (list []*pb.Output) {
 		}
 		return list
 	}
-	size := func(x *state.Span) int64 { return min(max(x.Value.GetBytes(), 1), maxOutputBytes) }
+	size := func(x *state.Span) int64 { return max(cut.OutputBytes(x.Value), 1) }
 	var before, total int64
 	for _, x := range j.outputs(r) {
 		total += size(x)

@@ -228,6 +228,8 @@ func (h *harness) configure(a args) {
 			c.LoneBytes = a.num(name)
 		case "exchange":
 			c.Sizes.Exchange = a.num(name)
+		case "piece":
+			c.Sizes.Piece, c.Sizes.MergeCost = a.num(name), 1
 		case "carry":
 			c.MaxInline = int(a.num(name))
 		case "alone":

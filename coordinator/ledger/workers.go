@@ -116,6 +116,8 @@ func (l *Ledger) taskToAdopt(w *workers.Worker, h *pb.HeldLease) *task {
 	k := l.workOf(r)
 	var t *task
 	switch known := k.tasks.Get(r.From, r.To); {
+	case k.dropsMerged(): // another merge may have deleted some of the lease's inputs
+		return nil
 	case known != nil && known.Value.phase != taskLeased:
 		t = known.Value
 	case k.kind == plan.KindMerge || k.tasks.Overlaps(r.From, r.To):

@@ -249,7 +249,9 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	switch lease.GetKind() {
 	case pb.LeaseKind_LEASE_KIND_PLAN:
 		outcome.Plan, err = r.plan(ctx, lease, job, files)
-	case pb.LeaseKind_LEASE_KIND_PROCESS, pb.LeaseKind_LEASE_KIND_MERGE:
+	case pb.LeaseKind_LEASE_KIND_MERGE:
+		err = r.merge(ctx, lease, job, files, live, outcome)
+	case pb.LeaseKind_LEASE_KIND_PROCESS:
 		if err = r.process(ctx, lease, job, files, live, outcome); err == nil && outcome.GetPlan() != nil {
 			err = finishPlan(outcome.GetPlan())
 		}

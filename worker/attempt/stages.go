@@ -96,7 +96,7 @@ func (s *stages) end(match func(stageKey, *stage) bool) {
 func (r *Runner) links(job *pb.JobContext, merge bool) ([]chain.Link, error) {
 	stage := job.GetStage()
 	steps := stage.GetSteps()
-	if merge && (stage.GetCombine() == nil || stage.GetOutput() == pb.OutputKind_OUTPUT_KIND_KEYED) {
+	if merge && stage.GetCombine() == nil {
 		return nil, processor.Fatal("stage %s has nothing to merge its outputs with", stage.GetName())
 	} else if merge {
 		steps = []*pb.Step{stage.GetCombine()}

@@ -20,8 +20,12 @@ type Sizes struct {
 	// FirstRecords, MinRecords and MaxRecords are the same for inline records
 	// and ranges, which have no size in bytes.
 	FirstRecords, MinRecords, MaxRecords int64
-	// Exchange is the largest batch of a partitioned stage, in bytes.
+	// Exchange is the largest batch of a partitioned stage, in bytes. A very large stage doubles it.
 	Exchange int64
+	// Piece is how many bytes a consumer should get of each keyed output.
+	Piece int64
+	// FanIn limits the keyed outputs of one merge. MergeCost is how many pieces a round of merges must save.
+	FanIn, MergeCost int64
 	// MaxFiles bounds the fragments in a batch.
 	MaxFiles int
 }
@@ -56,6 +60,8 @@ type Ask struct {
 	Most plan.Position
 	// Shared is the bytes of other stages' outputs that each batch reads again.
 	Shared int64
+	// UsersCode: the batches run a program or a function, so their size says little about their time.
+	UsersCode bool
 }
 
 // End returns the end of a batch at the start of the free range [from, end). The batch takes the
@@ -65,7 +71,7 @@ func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	if y.pieces != nil {
 		return min(y.Next(from), end)
 	}
-	want := max(a.wanted(y.bounds(s), s), y.share(a))
+	want := max(a.wanted(y.bounds(s), s), y.share(a), y.leastProducer(s, a))
 	if a.Most > 0 {
 		want = min(want, a.Most)
 	}
@@ -75,6 +81,11 @@ func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 // recordBytes is the assumed size of a record of a source without bytes.
 const recordBytes = 8
 
+// assumedBytes is the size of the stage's input.
+func (y *Layout) assumedBytes() float64 {
+	return cmp.Or(float64(y.SizeOf(0, y.Total())), recordBytes*float64(y.Total()))
+}
+
 // share returns the least size of a batch that repeats work, such as a join's hash table; otherwise 0.
 // Such batches are equal, and their number is a multiple of the slots.
 func (y *Layout) share(a Ask) plan.Position {
@@ -83,8 +94,7 @@ func (y *Layout) share(a Ask) plan.Position {
 		return 0
 	}
 	total, slots := float64(y.Total()), float64(max(a.Slots, 1))
-	bytes := cmp.Or(float64(y.SizeOf(0, y.Total())), recordBytes*total)
-	batches := slots * max(math.Floor(bytes/repeated/slots), 1)
+	batches := slots * max(math.Floor(y.assumedBytes()/repeated/slots), 1)
 	left := max(math.Round(batches*float64(a.Left)/total), 1)
 	return plan.Position(math.Ceil(float64(a.Left) / left))
 }

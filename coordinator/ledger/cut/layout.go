@@ -22,6 +22,7 @@ type Layout struct {
 	firstCut []int32         // each fragment's index in cuts, and the end of the last
 	bytes    int64           // of all fragments; 0 if they have no size
 	unit     pb.Unit
+	keyed    bool // the outputs go into an exchange
 	// pieces is the number of batches per fragment under a fixed rule. 0 means that the fragment
 	// joins the previous batch. The slice is nil if batches are cut late.
 	pieces []int32
@@ -36,7 +37,7 @@ func New(p *pb.Plan, s *pb.StagePlan) *Layout {
 	first, end := plan.ScanOf(s, plan.Count(p))
 	n := end - first
 	y := &Layout{
-		cut: s.Cut, first: first, unit: pb.Unit_UNIT_BYTES,
+		cut: s.Cut, first: first, unit: pb.Unit_UNIT_BYTES, keyed: plan.Keyed(s),
 		starts: make([]plan.Position, n+1), whole: make([]bool, n), firstCut: make([]int32, n+1),
 	}
 	for i, f := range plan.Scanned(p, s) {

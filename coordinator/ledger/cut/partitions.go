@@ -11,13 +11,15 @@ type Exchange struct {
 	Width plan.Position
 	// Divided is the bytes that the batches divide. Shared is the bytes that each batch reads.
 	Divided, Shared int64
+	// Keyed: each batch reads a piece of every output.
+	Keyed bool
 }
 
 // End returns the end of a batch at the start of the free range [from, end). Less than small bytes
 // are one batch.
 func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) plan.Position {
 	width := int64(x.Width)
-	n := min(x.batches(s, small, int64(max(a.Slots, 1))), width)
+	n := min(x.batches(s, small, x.usefulSlots(s, a)), width)
 	next := (int64(from+1)*n + width - 1) / width // the first batch that starts after from
 	end = min(end, plan.Position(next*width/n))
 	if a.Most > 0 && x.Cut.GetRule() <= pb.CutRule_CUT_RULE_LATE {
@@ -25,6 +27,21 @@ func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) pla
 	}
 	return end
 }
+
+// usefulSlots returns the slots that the stage should use. With more, its pieces would be too small.
+func (x Exchange) usefulSlots(s *Sizes, a Ask) int64 {
+	slots, side := int64(max(a.Slots, 1)), s.side(float64(x.Divided))
+	switch {
+	case !x.Keyed:
+		return slots
+	case a.UsersCode:
+		return min(slots, codeFactor*side)
+	}
+	return min(slots, side)
+}
+
+// manyBatches is the number of batches of a keyed exchange from which they are up to twice as large.
+const manyBatches = 2048
 
 // batches returns the number of batches. By size, it is a multiple of the slots, so that no slot is
 // idle in the last round.
@@ -36,6 +53,9 @@ func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 		return 1
 	}
 	rounds := (x.Divided-1)/s.Exchange/slots + 1
+	if x.Keyed && x.Divided/s.Exchange > manyBatches {
+		rounds = (rounds + 1) / 2
+	}
 	if least := max(x.Cut.GetLeastBytes(), x.Shared); least > 0 {
 		rounds = min(rounds, max(x.Divided/least/slots, 1))
 	}

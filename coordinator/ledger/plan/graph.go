@@ -12,6 +12,14 @@ import (
 // Divided reports whether each record of a read goes to only one batch.
 func Divided(r *pb.Read) bool { return r.Mode > pb.ReadMode_READ_MODE_ALL }
 
+// ByKey reports whether a read divides its records by their keys.
+func ByKey(r *pb.Read) bool {
+	return r.Mode == pb.ReadMode_READ_MODE_HASH || r.Mode == pb.ReadMode_READ_MODE_RANGE
+}
+
+// Keyed reports whether a stage's outputs are sorted by a key. It is false for nil.
+func Keyed(s *pb.StagePlan) bool { return s.GetOutput() == pb.OutputKind_OUTPUT_KIND_KEYED }
+
 // Scans reports whether a stage reads fragments. It is false for nil, the planning stage.
 func Scans(s *pb.StagePlan) bool { return s != nil && s.Input <= pb.StageInput_STAGE_INPUT_SOURCE }
 

@@ -39,7 +39,7 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 		return "it is none of that kind"
 	case kind == plan.KindMerge && !j.mayMerge(r.Stage):
 		return "it is no longer needed"
-	case kind == plan.KindMerge && (!g.tiles(r.From, r.To) || g.Done.Get(r.From, r.To) != nil):
+	case kind == plan.KindMerge && (!g.tiles(r.From, r.To) || g.isMerged(r.From, r.To)):
 		return "its inputs were merged already"
 	case kind != plan.KindMerge && !g.Complete() && !j.IsOpen(r.Stage):
 		return "what it has read is not complete"
@@ -117,6 +117,13 @@ func (s *State) HoldsLetters(id plan.JobID, object string) bool {
 func (g *Stage) tiles(from, to plan.Position) bool {
 	i, j := g.Done.After(from), g.Done.After(to-1)
 	return j < len(g.Done.List) && g.Done.List[i].From == from && g.Done.List[j].To == to
+}
+
+// isMerged reports whether [from, to) is one done range. A pile of keyed outputs doesn't count, because
+// each of them is sorted on its own.
+func (g *Stage) isMerged(from, to plan.Position) bool {
+	x := g.Done.Get(from, to)
+	return x != nil && (x.Value.GetKind() != pb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
 }
 
 func (j *Job) rangeDone(f *facts.RangeDone) error {

@@ -63,19 +63,21 @@ type ahead struct {
 	waiting int64                    // the bytes of these pieces
 	current []byte
 	loading sync.WaitGroup
+
+	pieceBytes, mostBytes int64 // a merge lowers these limits
 }
 
 func readAhead(ctx context.Context, from store.Store, spans []span) *ahead {
-	a := &ahead{store: from, spans: spans}
+	a := &ahead{store: from, spans: spans, pieceBytes: pieceBytes, mostBytes: aheadBytes}
 	a.ctx, a.cancel = context.WithCancel(ctx)
 	return a
 }
 
 // request starts to load pieces, until enough are waiting.
 func (a *ahead) request() {
-	for len(a.pieces) < readsAhead && a.waiting < aheadBytes && len(a.spans) > 0 {
+	for len(a.pieces) < readsAhead && a.waiting < a.mostBytes && len(a.spans) > 0 {
 		s := a.spans[0]
-		s.to = min(s.to, s.from+pieceBytes)
+		s.to = min(s.to, s.from+a.pieceBytes)
 		if a.spans[0].from = s.to; s.to == a.spans[0].to {
 			a.spans = a.spans[1:]
 		}

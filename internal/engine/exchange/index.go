@@ -107,6 +107,8 @@ type indexer struct {
 	from   int64  // the offset of the first block; 0 until it begins
 	to     int64  // the offset after the last block
 	size   int64  // the uncompressed size of all blocks
+
+	blockBytes int64 // replaces blockShare, unless it is 0
 }
 
 // note takes a message that is about to be written at an offset. The index gets a copy of the messages before
@@ -150,7 +152,7 @@ func (w *Writer) writeKeyed(batch arrow.RecordBatch) error {
 func (x *indexer) add(keys *keyColumn, rows int, size, end int64) {
 	stored, before := end-x.to, x.size
 	x.to, x.size, x.last = end, x.size+size, append(x.last[:0], keys.at(rows-1)...)
-	if n := len(x.blocks); n > 0 && x.blocks[n-1].size < before/blockShare {
+	if n := len(x.blocks); n > 0 && x.blocks[n-1].size < cmp.Or(x.blockBytes, before/blockShare) {
 		open := &x.blocks[n-1]
 		open.stored, open.size, open.keys = open.stored+stored, open.size+size, [][]byte{open.keys[0], cut(x.last)}
 		return

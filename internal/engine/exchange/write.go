@@ -63,12 +63,36 @@ func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 		w.stream = ipc.NewWriterWithPayloadWriter(&messages{w: w}, ipc.WithSchema(batch.Schema()))
 	}
 	if w.index != nil {
-		return w.writeKeyed(batch)
+		return w.writeInFrames(batch)
 	}
 	if batch.NumRows() == 0 {
 		return nil // only the schema is written
 	}
 	return w.stream.Write(batch)
+}
+
+// keyedFrameBytes is the size to which large batches of a keyed output are cut. A consumer reads whole frames.
+const keyedFrameBytes = 128 << 10
+
+// writeInFrames writes a keyed batch as one frame, or as several if it is large.
+func (w *Writer) writeInFrames(batch arrow.RecordBatch) error {
+	rows, each := int(batch.NumRows()), rowBytes(batch)
+	if rows*each <= 4*keyedFrameBytes {
+		return w.writeKeyed(batch)
+	}
+	for from := 0; from < rows; {
+		to := min(from+keyedFrameBytes/each+1, rows)
+		frame, err := gather([]arrow.RecordBatch{batch}, []excerpt{{0, from, to}})
+		if err != nil {
+			return err
+		}
+		from, each = to, (each+rowBytes(frame))/2
+		err = w.writeKeyed(frame)
+		if frame.Release(); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // WriteFrame writes the concatenated parts as one frame.

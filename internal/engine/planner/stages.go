@@ -148,7 +148,7 @@ func (b *builder) begin(stage *pb.StagePlan, in flow) {
 }
 
 // defaultPartitions is the number of partitions of an exchange. The coordinator joins neighbours into
-// batches by their measured size, so a large number costs nothing.
+// batches by their measured size.
 const defaultPartitions = 1 << 14
 
 // partitions returns the number of partitions of the job's exchanges.

@@ -21,6 +21,8 @@ import (
 // checker is an independent, simple model. It reads the log in the store and knows the data, but
 // none of the ledger's rules.
 type checker struct {
+	bounds map[uint64]uint64 // by attempt; see noteBounds
+
 	w         *world
 	fault     error
 	durable   *state.State // the state after all entries in the store
@@ -234,6 +236,9 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	b.checkRepeated(j, f)
 	t, pieces := &j.stages[r.Stage-1], b.piecesOf(f.Output)
 	if f.Kind == plan.KindMerge {
+		if plan.Keyed(j.plan.Stages[r.Stage-1]) {
+			b.w.note("keyed merge")
+		}
 		if want := t.between(r.From, r.To); !slices.Equal(pieces, want) {
 			b.fail("merge of %v: got %v, want %v", r, pieces, want)
 		}

@@ -235,6 +235,9 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 		if r.Table != "" {
 			outputs, tables = tables[0].Outputs, tables[1:]
 		}
+		if plan.ByKey(r) {
+			k.w.checker.noteBounds(a, outputs)
+		}
 		list, exists := k.read(a, outputs)
 		if !exists {
 			return 0, false
@@ -296,7 +299,8 @@ func (k *worker) output(a *attempt, o *pb.Outcome, list []piece) {
 			out.Records += in.Records
 		}
 	}
-	if len(data) > maxInline || k.w.chance(k.w.params.large) {
+	sorted := a.Kind == plan.KindMerge && plan.Keyed(stage) // inline pieces would count as several outputs
+	if sorted || len(data) > maxInline || k.w.chance(k.w.params.large) {
 		out.Object = output.Name(a.Lease.Range, a.Lease.Fence)
 		out.ObjectBytes = int64(len(data))
 		k.w.store.outputs[out.Object] = data

@@ -85,6 +85,7 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	s.First, s.Min, s.Max = int64(w.pick(8, 60))*recordWidth, int64(w.pick(1, 8))*recordWidth, int64(w.pick(60, 600))*recordWidth
 	s.FirstRecords, s.MinRecords, s.MaxRecords = s.First, s.Min, s.Max
 	s.MaxFiles, s.Exchange = w.pick(2, 20), int64(w.pick(20, 500))
+	s.Piece, s.FanIn, s.MergeCost = s.Exchange*int64(s.MaxFiles-1), int64(s.MaxFiles/4+2), s.Exchange%2
 	c.MaxInline = one(w, []int{100, 10_000, c.MaxInline})
 	c.Grace = w.between(c.Fleet.Lease/2, 2*c.Fleet.Lease)
 	c.StandStill = max(w.between(0, 3*time.Second), timerLag) // or a late timer would count as a suspension

@@ -145,6 +145,7 @@ func (j *jobModel) inputHash(stage int) uint64 {
 // dropped, unless a retry may use them.
 func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	t := &j.stages[r.Stage-1]
+	b.checkBounds(t, r)
 	for i, read := range readsOf(j.plan, r.Stage) {
 		whole := read.Mode == pb.ReadMode_READ_MODE_FORWARD && !overRecords(j.plan, r.Stage)
 		if !whole || j.plan.Stages[r.Stage-1].Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {

@@ -1,0 +1,86 @@
+package ledger
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// A merge replaces neighbouring outputs by one, in one fact. A stage's merges run in rounds, each for one
+// stage that it reads, and all end before its first batch starts.
+
+// merges returns the next round of merges for a stage: an earlier stage, and some ranges of it.
+func (l *Ledger) merges(k *work) (from int, runs [][2]plan.Position) {
+	if !k.partitioned() {
+		return k.stage - 1, l.rangesToCombine(k)
+	}
+	if k.durable.Done.Size > 0 {
+		return 0, nil
+	}
+	j := k.job
+	input, _ := j.inputOf(k.stage)
+	for _, n := range j.keyedInputs(k.plan) {
+		g := j.Stages[n]
+		if runs := input.Merges(g.Done.List, &g.Aside, &l.cfg.Sizes); len(runs) > 0 && !j.numbersRecordsOf(n) {
+			return int(n), runs
+		}
+	}
+	return 0, nil
+}
+
+// keyedInputs returns the stages whose outputs a stage reads by key.
+func (j *job) keyedInputs(s *pb.StagePlan) (stages []uint32) {
+	for _, r := range s.Reads {
+		for _, n := range r.Stages {
+			if plan.ByKey(r) && plan.Keyed(j.StagePlan(int(n))) {
+				stages = append(stages, n)
+			}
+		}
+	}
+	slices.Sort(stages)
+	return slices.Compact(stages)
+}
+
+// numbersRecordsOf reports whether a stage's records are the positions of another, so that their order must stay.
+func (j *job) numbersRecordsOf(stage uint32) bool {
+	return slices.ContainsFunc(j.Plan.Stages, func(s *pb.StagePlan) bool {
+		return plan.OverRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
+	})
+}
+
+// dropsMerged reports whether each merge deletes its inputs at once. An exchange would otherwise take twice
+// its space, and dropReleased doesn't know their names in a job that may restart. A retry of dead letters
+// keeps them, because it may be undone.
+func (k *work) dropsMerged() bool {
+	isExchange := plan.Keyed(k.plan) && k.job.Before == nil
+	return k.kind == plan.KindMerge && (isExchange || k.job.MayRestart())
+}
+
+// rangesToCombine returns the ranges of a stage's inputs that should be merged first. Inputs are
+// merged only if they are many and large in total, and their stage has a combiner.
+func (l *Ledger) rangesToCombine(k *work) (runs [][2]plan.Position) {
+	if k.stage < 2 || !plan.Collects(k.job.Plan, k.stage) {
+		return nil
+	}
+	before := k.job.Stages[k.stage-1]
+	if k.job.StagePlan(k.stage-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
+		return nil
+	}
+	large := before.Bytes / int64(l.cfg.MergeFanIn) // a merge would only copy a larger output
+	list := before.Done.List
+	joins := func(first, next int) bool { // a retry must still be able to undo the set-aside ranges
+		return list[next].Value.GetBytes() <= large && !before.Aside.Overlaps(list[first].From, list[next].To)
+	}
+	for i := 0; i < len(list); {
+		n := i
+		for n < min(len(list), i+l.cfg.MergeFanIn) && joins(i, n) {
+			n++
+		}
+		if n-i >= 2 {
+			runs = append(runs, [2]plan.Position{list[i].From, list[n-1].To})
+		}
+		i = max(n, i+1)
+	}
+	return runs
+}

@@ -1,0 +1,213 @@
+package exchange
+
+import (
+	"errors"
+	"math"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/bitutil"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// excerpt is the rows [from, to) of one of several batches or arrays.
+type excerpt struct{ source, from, to int }
+
+// gather copies excerpts of batches with equal types into one batch. Arrow's Concatenate and Take would copy
+// twice, and lack DuckDB's unions. The result shares the first batch's dictionaries until it is released.
+func gather(batches []arrow.RecordBatch, excerpts []excerpt) (arrow.RecordBatch, error) {
+	schema := batches[0].Schema()
+	columns, sources := make([]arrow.Array, schema.NumFields()), make([]arrow.ArrayData, len(batches))
+	for i := range columns {
+		for n, batch := range batches {
+			sources[n] = batch.Column(i).Data()
+		}
+		data, err := gatherArrays(sources, excerpts)
+		if err != nil {
+			return nil, processor.Fatal("the column %q can't be exchanged: %v", schema.Field(i).Name, err)
+		}
+		columns[i] = array.MakeFromData(data)
+		data.Release()
+		defer columns[i].Release()
+	}
+	return array.NewRecordBatch(schema, columns, int64(columns[0].Len())), nil
+}
+
+// selection is excerpts of arrays. They count from the start of the buffers, and none is empty.
+type selection struct {
+	sources  []arrow.ArrayData
+	excerpts []excerpt
+	rows     int
+}
+
+func selectRows(sources []arrow.ArrayData, excerpts []excerpt) selection {
+	s := selection{sources: sources, excerpts: make([]excerpt, 0, len(excerpts))}
+	for _, e := range excerpts {
+		if offset := sources[e.source].Offset(); e.from < e.to {
+			s.excerpts, s.rows = append(s.excerpts, excerpt{e.source, e.from + offset, e.to + offset}), s.rows+e.to-e.from
+		}
+	}
+	return s
+}
+
+// gatherArrays is gather for one column.
+func gatherArrays(sources []arrow.ArrayData, excerpts []excerpt) (_ arrow.ArrayData, err error) {
+	s, kind := selectRows(sources, excerpts), sources[0].DataType()
+	layout := kind
+	if extension, ok := kind.(arrow.ExtensionType); ok {
+		layout = extension.StorageType()
+	}
+	valid, nulls := s.validity()
+	buffers, inner := []*memory.Buffer{valid, nil}, s.excerpts // inner selects the children's rows, or the bytes
+	switch t := layout.(type) {
+	case *arrow.NullType:
+		return array.NewNull(s.rows).Data(), nil
+	case *arrow.BooleanType:
+		buffers[1] = s.bits(1)
+	case *arrow.DictionaryType:
+		buffers[1] = s.values(1, t.BitWidth()/8, s.excerpts)
+		return array.NewDataWithDictionary(kind, s.rows, buffers, nulls, 0, sources[0].Dictionary().(*array.Data)), s.checkDictionaries()
+	case arrow.FixedWidthDataType:
+		buffers[1] = s.values(1, t.BitWidth()/8, s.excerpts)
+	case *arrow.StringType, *arrow.BinaryType, *arrow.ListType, *arrow.MapType:
+		buffers[1], inner, err = gatherOffsets[int32](s, math.MaxInt32)
+	case *arrow.LargeStringType, *arrow.LargeBinaryType, *arrow.LargeListType:
+		buffers[1], inner, err = gatherOffsets[int64](s, math.MaxInt64)
+	case *arrow.FixedSizeListType:
+		buffers = buffers[:1]
+		for i, e := range inner {
+			inner[i] = excerpt{e.source, e.from * int(t.Len()), e.to * int(t.Len())}
+		}
+	case *arrow.StructType:
+		buffers = buffers[:1]
+	case *arrow.SparseUnionType:
+		buffers[1] = s.values(1, 1, s.excerpts)
+	default:
+		return nil, errors.New("it has the Arrow type " + kind.String())
+	}
+	if err != nil {
+		return nil, err
+	}
+	if arrow.IsBaseBinary(layout.ID()) {
+		buffers = append(buffers, s.values(2, 1, inner))
+	}
+	children, err := s.children(inner)
+	for _, child := range children {
+		defer child.Release()
+	}
+	if err != nil {
+		return nil, err
+	}
+	return array.NewData(kind, s.rows, buffers, children, nulls, 0), nil
+}
+
+// buffer returns a buffer of a source; nil if it has none.
+func (s selection) buffer(source, n int) []byte {
+	if all := s.sources[source].Buffers(); n < len(all) && all[n] != nil {
+		return all[n].Bytes()
+	}
+	return nil
+}
+
+// validity returns the bitmap of the values that are not NULL, and the number of the others.
+func (s selection) validity() (*memory.Buffer, int) {
+	for i, source := range s.sources {
+		if source.NullN() != 0 && len(s.buffer(i, 0)) > 0 {
+			valid := s.bits(0)
+			return valid, s.rows - bitutil.CountSetBits(valid.Bytes(), 0, s.rows)
+		}
+	}
+	return nil, 0
+}
+
+// bits gathers a bitmap. A missing one has all bits set.
+func (s selection) bits(buffer int) *memory.Buffer {
+	all, at := make([]byte, bitutil.BytesForBits(int64(s.rows))), 0
+	for _, e := range s.excerpts {
+		from := s.buffer(e.source, buffer)
+		for i := e.from; i < e.to; i, at = i+1, at+1 {
+			bitutil.SetBitTo(all, at, len(from) == 0 || bitutil.BitIsSet(from, i))
+		}
+	}
+	return memory.NewBufferBytes(all)
+}
+
+// values gathers a buffer whose values have width bytes.
+func (s selection) values(buffer, width int, excerpts []excerpt) *memory.Buffer {
+	count := 0
+	for _, e := range excerpts {
+		count += e.to - e.from
+	}
+	all := make([]byte, 0, count*width)
+	for _, e := range excerpts {
+		all = append(all, s.buffer(e.source, buffer)[e.from*width:e.to*width]...)
+	}
+	return memory.NewBufferBytes(all)
+}
+
+// gatherOffsets returns the offsets of texts or lists, and the excerpts that have their contents.
+func gatherOffsets[T int32 | int64](s selection, most T) (*memory.Buffer, []excerpt, error) {
+	all, inner := make([]T, 1, s.rows+1), make([]excerpt, len(s.excerpts))
+	for i, e := range s.excerpts {
+		offsets, end := arrow.GetData[T](s.buffer(e.source, 1)), all[len(all)-1]
+		first, last := offsets[e.from], offsets[e.to]
+		if last-first > most-end {
+			return nil, nil, errors.New("its values are too large")
+		}
+		for _, at := range offsets[e.from+1 : e.to+1] {
+			all = append(all, at-first+end)
+		}
+		inner[i] = excerpt{e.source, int(first), int(last)}
+	}
+	return memory.NewBufferBytes(arrow.GetBytes(all)), inner, nil
+}
+
+// children gathers excerpts of each child array.
+func (s selection) children(excerpts []excerpt) (children []arrow.ArrayData, _ error) {
+	for i := range s.sources[0].Children() {
+		sources := make([]arrow.ArrayData, len(s.sources))
+		for n, source := range s.sources {
+			sources[n] = source.Children()[i]
+		}
+		child, err := gatherArrays(sources, excerpts)
+		if err != nil {
+			return nil, err
+		}
+		children = append(children, child)
+	}
+	return children, nil
+}
+
+// checkDictionaries fails unless all sources have the same dictionary.
+func (s selection) checkDictionaries() error {
+	for _, other := range s.sources[1:] {
+		if !array.Equal(array.MakeFromData(s.sources[0].Dictionary()), array.MakeFromData(other.Dictionary())) {
+			return errors.New("its dictionary changes; cast the column to VARCHAR")
+		}
+	}
+	return nil
+}
+
+// rowBytes returns the mean size of a batch's rows, and at least 1. It is too high for a slice.
+func rowBytes(batch arrow.RecordBatch) int {
+	size := 0
+	for _, column := range batch.Columns() {
+		size += bufferBytes(column.Data())
+	}
+	return size/max(int(batch.NumRows()), 1) + 1
+}
+
+// bufferBytes returns the size of an array without its dictionary.
+func bufferBytes(data arrow.ArrayData) (size int) {
+	for _, b := range data.Buffers() {
+		if b != nil {
+			size += b.Len()
+		}
+	}
+	for _, child := range data.Children() {
+		size += bufferBytes(child)
+	}
+	return size
+}

@@ -1,0 +1,226 @@
+package exchange
+
+import (
+	"bytes"
+	"container/heap"
+	"context"
+	"io"
+	"iter"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+const (
+	// mergeBufferBytes is how much a merge reads ahead, over all of its inputs.
+	mergeBufferBytes = 32 << 20
+	// mergedBlocks is the most blocks of a merged output. They are equal, since its size is known.
+	mergedBlocks = 8192
+	// mergedRows limits a merged frame to one vector of DuckDB.
+	mergedRows = 2048
+)
+
+// Merge writes the records of keyed outputs into one, sorted by key. Records with equal keys keep their order.
+// It holds about a frame of each input, and calls progress for each frame that it writes.
+func Merge(ctx context.Context, in store.Store, name string, outputs []*pb.Output, progress func(records, bytes int64)) (*pb.Output, error) {
+	size, rows := totals(outputs)
+	m := &merger{to: Create(ctx, in, name, pb.OutputKind_OUTPUT_KIND_KEYED), progress: progress}
+	m.to.index.blockBytes, m.to.output.Records = size/mergedBlocks, rows
+	defer m.to.Abandon()
+	outputs, err := unpack(ctx, in, outputs)
+	if err != nil {
+		return nil, err
+	}
+	indexes, err := loadIndexes(ctx, in, outputs)
+	if err != nil {
+		return nil, err
+	}
+	for i, o := range outputs {
+		next, stop := iter.Pull2(withKeys(ctx, in, o, indexes[i][0], mergeBufferBytes/int64(len(outputs))))
+		defer stop()
+		if err := m.add(ctx, &cursor{of: o, order: i, next: next}); err != nil {
+			return nil, err
+		}
+	}
+	if err := m.run(ctx); err != nil {
+		return nil, err
+	}
+	return m.to.Finish()
+}
+
+// unpack replaces each pack by its members, as inline outputs.
+func unpack(ctx context.Context, from store.Store, outputs []*pb.Output) (single []*pb.Output, _ error) {
+	for _, o := range outputs {
+		if o.GetCount() <= 1 {
+			single = append(single, o)
+			continue
+		}
+		members, err := loadPack(ctx, from, o, nil)
+		if err != nil {
+			return nil, err
+		}
+		for _, m := range members {
+			single = append(single, &pb.Output{Kind: o.GetKind(), Bytes: o.GetBytes(), Count: 1, Data: m.data})
+		}
+	}
+	return single, nil
+}
+
+// withKeys streams the records of one batch's output with their keys. It buffers about the given bytes.
+func withKeys(ctx context.Context, from store.Store, o *pb.Output, x index, buffer int64) iter.Seq2[arrow.RecordBatch, error] {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		blocks := readAhead(ctx, from, []span{{o, x.from, x.to}})
+		defer blocks.close()
+		blocks.pieceBytes = min(max(buffer/2, maxInline), pieceBytes)
+		blocks.mostBytes = 2 * blocks.pieceBytes
+		whole := io.MultiReader(bytes.NewReader(x.head), io.LimitReader(blocks, x.to-x.from), bytes.NewReader(outputEnd))
+		records(ctx, o, func(ctx context.Context) (*output.Reader, error) {
+			return output.NewReader(ctx, from, o.GetObject(), whole, x.from-int64(len(x.head))), nil
+		})(yield)
+	}
+}
+
+// cursor is the next row of an input of a merge.
+type cursor struct {
+	of    *pb.Output
+	order int // among the inputs
+	next  func() (arrow.RecordBatch, error, bool)
+
+	frame    arrow.RecordBatch
+	keys     *keyColumn
+	rowBytes int
+	source   int // the frame's index in merger.frames, or -1
+
+	row int
+	key []byte
+}
+
+// load moves to the next frame that has rows, and reports whether there is one.
+func (c *cursor) load(ctx context.Context) (bool, error) {
+	for {
+		frame, err, more := c.next()
+		if !more || err != nil {
+			return false, err
+		}
+		frame.Retain() // the garbage collector frees it
+		if c.keys, err = keysOf(frame); err != nil {
+			return false, damaged(ctx, c.of, err.Error())
+		}
+		if c.frame = frame; frame.NumRows() > 0 {
+			c.rowBytes, c.source, c.row, c.key = rowBytes(frame), -1, 0, c.keys.at(0)
+			return true, nil
+		}
+	}
+}
+
+// cursors is a heap, with the next row of the merged output on top.
+type cursors []*cursor
+
+func (h cursors) Len() int      { return len(h) }
+func (h cursors) Swap(i, j int) { h[i], h[j] = h[j], h[i] }
+func (h *cursors) Push(c any)   { *h = append(*h, c.(*cursor)) }
+
+func (h cursors) Less(i, j int) bool {
+	order := bytes.Compare(h[i].key, h[j].key)
+	return order < 0 || order == 0 && h[i].order < h[j].order
+}
+
+func (h *cursors) Pop() any {
+	last := (*h)[len(*h)-1]
+	*h = (*h)[:len(*h)-1]
+	return last
+}
+
+// merger is the state of a merge.
+type merger struct {
+	to       *Writer
+	progress func(records, bytes int64)
+	inputs   cursors           // that have rows left
+	empty    arrow.RecordBatch // has the columns if no input has rows
+
+	// The next frame to write.
+	frames      []arrow.RecordBatch
+	excerpts    []excerpt
+	rows, bytes int
+}
+
+// add opens an input.
+func (m *merger) add(ctx context.Context, c *cursor) error {
+	hasRows, err := c.load(ctx)
+	if !hasRows {
+		m.empty = c.frame
+		return err
+	}
+	if len(m.inputs) > 0 {
+		own, other := c.frame.Schema(), m.inputs[0].frame.Schema()
+		if !slices.EqualFunc(own.Fields(), other.Fields(), func(a, b arrow.Field) bool { return arrow.TypeEqual(a.Type, b.Type) }) {
+			return processor.Fatal("the stage's outputs can't be exchanged: one batch has the columns %v, and another %v", own.Fields(), other.Fields())
+		}
+	}
+	heap.Push(&m.inputs, c)
+	return nil
+}
+
+// run writes all rows of the inputs.
+func (m *merger) run(ctx context.Context) error {
+	if len(m.inputs) == 0 && m.empty != nil {
+		return m.to.WriteRecords(m.empty)
+	}
+	for len(m.inputs) > 0 {
+		m.take(m.inputs[0])
+		if err := m.advance(ctx); err != nil {
+			return err
+		}
+		if full := m.rows == mergedRows || m.bytes >= keyedFrameBytes; full || len(m.inputs) == 0 {
+			if err := m.flush(); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// take adds a cursor's row to the next frame.
+func (m *merger) take(c *cursor) {
+	if c.source < 0 {
+		c.source, m.frames = len(m.frames), append(m.frames, c.frame)
+	}
+	if last := len(m.excerpts) - 1; last >= 0 && m.excerpts[last].source == c.source {
+		m.excerpts[last].to++
+	} else {
+		m.excerpts = append(m.excerpts, excerpt{c.source, c.row, c.row + 1})
+	}
+	m.rows, m.bytes = m.rows+1, m.bytes+c.rowBytes
+}
+
+// advance moves the first cursor to its next row.
+func (m *merger) advance(ctx context.Context) error {
+	c := m.inputs[0]
+	if c.row++; c.row < int(c.frame.NumRows()) {
+		c.key = c.keys.at(c.row)
+	} else if hasRows, err := c.load(ctx); !hasRows {
+		heap.Pop(&m.inputs)
+		return err
+	}
+	heap.Fix(&m.inputs, 0)
+	return nil
+}
+
+// flush writes the next frame.
+func (m *merger) flush() error {
+	frame, err := gather(m.frames, m.excerpts)
+	if err != nil {
+		return err
+	}
+	m.progress(int64(m.rows), int64(m.bytes))
+	m.frames, m.excerpts, m.rows, m.bytes = nil, m.excerpts[:0], 0, 0
+	for _, c := range m.inputs {
+		c.source = -1
+	}
+	return m.to.WriteRecords(frame)
+}

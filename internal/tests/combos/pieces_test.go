@@ -1,0 +1,102 @@
+package combos
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// countingStore counts the bytes of ranged reads, which are those of exchanges.
+type countingStore struct {
+	store.Store
+	bytes atomic.Int64
+}
+
+func (s *countingStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	s.bytes.Add(max(length, 0))
+	return s.Store.Read(ctx, name, offset, length)
+}
+
+// exchangeTrial runs queries over one input, and compares their answers with DuckDB's.
+type exchangeTrial struct {
+	*testing.T
+	*oracle
+}
+
+func newExchangeTrial(t *testing.T, megabytes int) exchangeTrial {
+	longtest.Skip(t)
+	o := &oracle{newChecker(t, nil).db, t.Context(), t.TempDir()}
+	if err := o.makeLarge("csv", megabytes); err != nil {
+		t.Fatal(err)
+	}
+	return exchangeTrial{t, o}
+}
+
+// check runs a query with the settings in batch. It returns the job's merges, and the bytes that exchanges read.
+func (t exchangeTrial) check(query, batch string, slots int) (merges, read int64) {
+	counted := &countingStore{Store: store.NewMemory()}
+	cluster, err := embedded.Start(embedded.Config{
+		Slots: slots, Hosts: slots, MemoryBytes: int64(slots) * slotMemory, Folder: t.TempDir(), Store: counted, Resumable: true,
+		Logger: slog.New(slog.DiscardHandler),
+	})
+	t.must(err)
+	defer cluster.Close()
+	t.must(cluster.Wait(t.Context()))
+	file := fmt.Appendf(nil, `{"tables": {"t": %q}, "stages": [{"sql": %q}], "sink": {"format": "json"}, "batch": {%s}, "speculate": false}`,
+		filepath.Join(t.dir, "in", "*.csv"), query, batch)
+	out, err := run(t.Context(), cluster.Client, file, func(job *pb.Job) { merges = job.GetStats().GetMerges() })
+	t.must(err)
+	answer := filepath.Join(t.dir, "want.json")
+	t.must(t.exec("COPY (WITH t AS (FROM input) %s) TO '%s'", query, answer))
+	want, err := os.ReadFile(answer)
+	t.must(err)
+	if got := bytes.Join(out.parts, nil); !bytes.Equal(got, want) {
+		t.Errorf("got %.1000s, want %.1000s", got, want)
+	}
+	return merges, counted.bytes.Load()
+}
+
+func (t exchangeTrial) must(err error) {
+	if t.Helper(); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestMoreSlotsReadLittleMore(t *testing.T) {
+	const query = `SELECT bit_xor(hash(id, x, word, n))::VARCHAR AS sum FROM (SELECT *, row_number() OVER (PARTITION BY h % 100000 ORDER BY id) AS n FROM t)`
+	trial := newExchangeTrial(t, longtest.Size(12, 42))
+	_, few := trial.check(query, "", 2)
+	_, many := trial.check(query, "", 64)
+	t.Logf("the exchange reads %d bytes on 2 slots, and %d on 64", few, many)
+	if few == 0 || many > 2*few {
+		t.Error("want at most twice as many")
+	}
+}
+
+func TestMergesKeepAllTypes(t *testing.T) {
+	columns := "id, h"
+	for i, value := range []string{
+		"h % 2 = 0", "(h % 100)::TINYINT", "h::HUGEINT << 70", "x::DECIMAL(9, 2)", "word", "encode(word)", "to_seconds(h)", "md5(word)::UUID",
+		"make_timestamp(h)", "h::BIT", "NULL", "range(h % 3)", "[[word, NULL], NULL, []]", "{'a': [id], 'b': nullif(h % 2, 0)}", "MAP {word: [h]}",
+		"(['a', 'b'][h % 2 + 1])::ENUM('a', 'b')", "if(h % 2 = 0, id::UNION(n BIGINT, s VARCHAR), word::UNION(n BIGINT, s VARCHAR))",
+	} {
+		columns += fmt.Sprintf(", if(hash(id, %d) %% 5 = 0, NULL, %s) AS c%[1]d", i, value)
+	}
+	columns += ", array_value(word, NULL) AS pair"
+	query := "SELECT bit_xor(hash(n, COLUMNS(*)::VARCHAR))::VARCHAR FROM (SELECT *, row_number() OVER (PARTITION BY h % 999 ORDER BY id) AS n " +
+		"FROM (SELECT " + columns + " FROM t))"
+	if merges, _ := newExchangeTrial(t, 1).check(query, `"batches": 16, "partitions": 16`, 2); merges == 0 {
+		t.Error("no outputs were merged")
+	}
+}

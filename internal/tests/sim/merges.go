@@ -1,0 +1,27 @@
+package sim
+
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// noteBounds hashes the sizes of the outputs that an attempt reads by key. A real worker computes the
+// bounds of its batch from their indexes.
+func (b *checker) noteBounds(a *attempt, outputs []*pb.Output) {
+	if b.bounds == nil {
+		b.bounds = map[uint64]uint64{}
+	}
+	for _, o := range outputs {
+		b.bounds[a.attemptID()] = dice(b.bounds[a.attemptID()], uint64(o.Bytes), uint64(o.Count))
+	}
+}
+
+// checkBounds checks that no merge came between the winning attempts of a finished stage.
+func (b *checker) checkBounds(t *stageModel, r plan.Range) {
+	winners := t.between(0, t.width)
+	for _, p := range winners {
+		if b.bounds[p.Attempt] != b.bounds[winners[0].Attempt] {
+			b.fail("the batches of stage %d of job %d computed their bounds from different outputs", r.Stage, r.Job)
+		}
+	}
+}

@@ -20,7 +20,7 @@ func (r *Runner) reads(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
 		share = exchange.Share{To: 1, Partitions: 1}
 	}
-	opened := make([]processor.Read, len(reads))
+	inputs := make([]exchange.Input, len(reads))
 	for i, read := range reads {
 		outputs := lease.GetInputs()
 		if read.GetTable() != "" {
@@ -29,16 +29,15 @@ func (r *Runner) reads(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 			}
 			outputs, tables = tables[0].GetOutputs(), tables[1:]
 		}
-		if read.GetTable() == "" && overRecords(job) {
+		inputs[i] = exchange.Input{Read: read, Outputs: outputs}
+	}
+	opened, err := from.Open(ctx, r.Store, share, inputs...)
+	for i := range opened {
+		if opened[i].Table == "" && overRecords(job) {
 			opened[i] = r.ownRecords(lease)
-			continue
-		}
-		var err error
-		if opened[i], err = from.Open(ctx, r.Store, read, outputs, share); err != nil {
-			return nil, err
 		}
 	}
-	return opened, nil
+	return opened, err
 }
 
 // overRecords reports whether the positions of a job's stage are the records of earlier stages.

@@ -19,8 +19,8 @@ import (
 // readEveryWay reads an output whole and as a table. It also reads a keyed output in three ranges.
 func readEveryWay(t *testing.T, in store.Store, o *pb.Output) (got []string, _ error) {
 	outputs := []*pb.Output{o}
-	table, _ := new(Reader).Open(t.Context(), in, &pb.Read{Table: "t"}, outputs, Share{})
-	for _, part := range slices.Concat(table.Parts, Parts(in, outputs)) {
+	table, _ := new(Reader).Open(t.Context(), in, Share{}, Input{&pb.Read{Table: "t"}, outputs})
+	for _, part := range slices.Concat(table[0].Parts, Parts(in, outputs)) {
 		text, err := consume(t.Context(), part)
 		if err != nil {
 			return nil, err

@@ -30,8 +30,10 @@ import (
 //
 // A block is one or more neighbouring frames. The blocks follow each other without gaps, up to the index.
 const (
-	// maxKeyBytes is the length to which the index cuts keys.
-	maxKeyBytes = 64
+	// maxKeyBytes limits a key in an index. Keys that agree in so many bytes are in one share.
+	maxKeyBytes = 16 << 10
+	// ownKeyBytes is how much of a key an index has after the prefix that it shares with a neighbour.
+	ownKeyBytes = 32
 	// maxIndexBytes limits an index.
 	maxIndexBytes = 16 << 20
 	// maxBlockBytes limits the uncompressed size that an index claims for a block.
@@ -41,7 +43,8 @@ const (
 	// blockShare lets a block grow to this fraction of the bytes before it. An index therefore grows with
 	// the logarithm of a large output's size.
 	blockShare = 1024
-	// The first denseBlocks blocks have up to denseKeys keys, so that small outputs divide evenly too.
+	// The first denseBlocks blocks have up to denseKeys keys, and later ones ever fewer, so that small outputs
+	// divide evenly too.
 	denseBlocks, denseKeys = 4, 32
 )
 
@@ -157,10 +160,7 @@ func (x *indexer) add(keys *keyColumn, rows int, size, end int64) {
 		open.stored, open.size, open.keys = open.stored+stored, open.size+size, [][]byte{open.keys[0], cut(x.last)}
 		return
 	}
-	b, count := block{stored: stored, size: size}, min(rows, 2)
-	if len(x.blocks) < denseBlocks {
-		count = min(rows, denseKeys)
-	}
+	b, count := block{stored: stored, size: size}, min(rows, denseKeys, max(denseBlocks*denseKeys/(len(x.blocks)+1), 2))
 	for i := range count {
 		b.keys = append(b.keys, cut(keys.at(i*(rows-1)/max(count-1, 1))))
 	}
@@ -170,9 +170,45 @@ func (x *indexer) add(keys *keyColumn, rows int, size, end int64) {
 // cut copies the start of a key.
 func cut(key []byte) []byte { return bytes.Clone(key[:min(len(key), maxKeyBytes)]) }
 
+// shorten cuts each key soon after the byte that tells it from its neighbours, which keeps their order. If the keys
+// would still fill half of an index, they get equal parts of that.
+func (x *indexer) shorten() {
+	var keys []*[]byte
+	for _, b := range x.blocks {
+		for i := range b.keys {
+			keys = append(keys, &b.keys[i])
+		}
+	}
+	if len(keys) < 2 {
+		return
+	}
+	before, total := 0, 0
+	for i, key := range keys {
+		after := 0
+		if i+1 < len(keys) {
+			after = commonPrefix(*key, *keys[i+1])
+		}
+		*key = (*key)[:min(len(*key), max(before, after)+ownKeyBytes)]
+		before, total = after, total+len(*key)
+	}
+	if total > maxIndexBytes/2 {
+		for _, key := range keys {
+			*key = (*key)[:min(len(*key), maxIndexBytes/2/len(keys))]
+		}
+	}
+}
+
+func commonPrefix(a, b []byte) (n int) {
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return n
+}
+
 // writeIndex writes the index and its locator.
 func (w *Writer) writeIndex() error {
 	x, start := w.index, w.frames.Size()
+	x.shorten()
 	data := protowire.AppendVarint(protowire.AppendBytes(nil, x.head), uint64(cmp.Or(x.from, start)))
 	for _, b := range x.blocks {
 		for _, n := range []int64{b.stored, b.size, int64(len(b.keys))} {

@@ -2,8 +2,8 @@ package exchange
 
 import (
 	"bytes"
+	"cmp"
 	"context"
-	"encoding/binary"
 	"io"
 	"slices"
 	"sort"
@@ -17,8 +17,11 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-// keyRange is the keys [low, high).
-type keyRange struct{ low, high []byte }
+// keyRange is the records from one bound to another.
+type keyRange struct{ low, high bound }
+
+// allKeys is the range of all records.
+var allKeys = keyRange{high: bound{key: afterAll}}
 
 // afterAll is a bound above every cut key.
 var afterAll = bytes.Repeat([]byte{0xff}, maxKeyBytes+1)
@@ -28,42 +31,49 @@ func below(key, bound []byte) bool {
 	return bytes.Compare(key[:min(len(key), maxKeyBytes)], bound) < 0
 }
 
-// numberKey returns the key of a partition number.
-func numberKey(n int64) []byte { return binary.BigEndian.AppendUint32(nil, uint32(n)) }
+// fraction is the part of a frame's rows with a bound's key that are before the bound, from 0 to allRows.
+type fraction int64
 
-// quantiles returns the bounds of n partitions of about equal size. Partition p has the keys from bound p to
-// bound p+1. The bounds don't depend on the order of the outputs, or on how they are packed.
-func quantiles(indexes [][]index, n int64) [][]byte {
-	type sample struct {
-		key   []byte
-		bytes int64
+const allRows fraction = 1 << 30
+
+// pass moves over a read's next block, and returns the bound's fraction in its frames. A later bound in the same
+// partition never has a smaller fraction, so each row is in one share.
+func (at *bound) pass(b block) fraction {
+	if at.into <= 0 {
+		return 0
 	}
-	var samples []sample
-	var total int64
-	for _, x := range slices.Concat(indexes...) {
-		x.each(func(_ int64, b block) {
-			share := b.size / int64(len(b.keys))
-			for _, key := range b.keys {
-				samples, total = append(samples, sample{key, share}), total+share
-			}
-		})
-	}
-	slices.SortFunc(samples, func(a, b sample) int { return bytes.Compare(a.key, b.key) })
-	bounds, passed := [][]byte{nil}, int64(0)
-	for _, s := range samples {
-		passed += s.bytes
-		for p := int64(len(bounds)); p < n && total/n*p+total%n*p/n < passed; p++ {
-			bounds = append(bounds, s.key)
+	partition, before := numberOf(at.key), at.into
+	b.weigh(func(first, last, weight int64) {
+		if first <= partition && partition <= last {
+			at.into -= weight
 		}
-	}
-	return append(bounds, slices.Repeat([][]byte{afterAll}, int(n)+1-len(bounds))...)
+	})
+	return fraction(portion(int64(allRows), before, before-at.into))
 }
 
-// segment is the frames of one batch's output that may have keys of a range.
+// rowsBefore counts a frame's rows before the bound.
+func (at *bound) rowsBefore(keys *keyColumn, rows int, f fraction) int64 {
+	first := sort.Search(rows, func(row int) bool { return !below(keys.at(row), at.key) })
+	equal := sort.Search(rows-first, func(row int) bool { return !bytes.Equal(keys.at(first+row), at.key) })
+	return int64(first) + portion(int64(equal), int64(f), int64(allRows))
+}
+
+// touches reports whether a block may have records of the range, given the fractions of its bounds.
+func (k keyRange) touches(b block, low, high fraction) bool {
+	last := b.keys[len(b.keys)-1] // the row's key may be longer
+	toLow, toHigh := bytes.Compare(last, k.low.key[:min(len(last), len(k.low.key))]), bytes.Compare(b.keys[0], k.high.key)
+	endsAfterLow := toLow > 0 || toLow == 0 && low < allRows
+	beginsBeforeHigh := toHigh < 0 || toHigh == 0 && high > 0
+	empty := low == high && bytes.Equal(k.low.key, k.high.key)
+	return endsAfterLow && beginsBeforeHigh && !empty
+}
+
+// segment is neighbouring frames of one batch's output that may have records of a range.
 type segment struct {
 	span
-	head []byte
-	skip int64 // the bytes to skip after the previous segment, in a pack
+	head      []byte
+	skip      int64 // the bytes to skip after the previous segment of its object
+	low, high fraction
 }
 
 // segments returns the segments of a range, and the spans that cover them: one for each output. If there are
@@ -72,20 +82,22 @@ func (k keyRange) segments(outputs []*pb.Output, indexes [][]index) (segments []
 	for i, o := range outputs {
 		covered := span{of: o}
 		for _, x := range indexes[i] {
-			s := segment{span: span{of: o}, head: x.head}
+			var open *segment
 			x.each(func(offset int64, b block) {
-				if below(b.keys[0], k.high) && !below(b.keys[len(b.keys)-1], k.low) {
-					s.extend(offset, offset+b.stored)
+				low, high := k.low.pass(b), k.high.pass(b)
+				if !k.touches(b, low, high) {
+					open = nil
+					return
 				}
+				if open == nil || open.low != low || open.high != high {
+					segments = append(segments, segment{span: span{of: o}, head: x.head, skip: offset - cmp.Or(covered.to, offset), low: low, high: high})
+					open = &segments[len(segments)-1]
+				}
+				open.extend(offset, offset+b.stored)
+				covered.extend(offset, offset+b.stored)
 			})
-			if s.to > 0 && covered.to > 0 {
-				s.skip = s.from - covered.to
-			}
-			if s.to > 0 {
-				covered.extend(s.from, s.to)
-			}
-			if s.to > 0 || len(segments) == 0 {
-				segments = append(segments, s)
+			if len(segments) == 0 {
+				segments = append(segments, segment{span: span{of: o}, head: x.head})
 			}
 		}
 		if covered.to > 0 {
@@ -141,10 +153,8 @@ func (k keyRange) yieldSegment(ctx context.Context, from store.Store, s segment,
 		if schema == nil {
 			schema = arrow.NewSchema(batch.Schema().Fields()[:width], nil)
 		}
-		first := sort.Search(rows, func(row int) bool { return !below(keys.at(row), k.low) })
-		end := sort.Search(rows, func(row int) bool { return !below(keys.at(row), k.high) })
 		keyless := array.NewRecordBatch(schema, batch.Columns()[:width], int64(rows))
-		trimmed := keyless.NewSlice(int64(first), int64(end))
+		trimmed := keyless.NewSlice(k.low.rowsBefore(keys, rows, s.low), k.high.rowsBefore(keys, rows, s.high))
 		keyless.Release()
 		more := yield(trimmed, nil)
 		if trimmed.Release(); !more {

@@ -69,10 +69,15 @@ func writeRows(t *testing.T, in store.Store, name string, mode pb.ReadMode, rows
 
 // readShare returns the values of a share.
 func readShare(ctx context.Context, r *Reader, in store.Store, mode pb.ReadMode, outputs []*pb.Output, share Share) (values []string, _ error) {
-	read, err := r.Open(ctx, in, &pb.Read{Mode: mode}, outputs, share)
+	reads, err := r.Open(ctx, in, share, Input{&pb.Read{Mode: mode}, outputs})
 	if err != nil {
 		return nil, err
 	}
+	return readValues(ctx, reads[0], outputs)
+}
+
+// readValues returns the values of a read of some outputs.
+func readValues(ctx context.Context, read processor.Read, outputs []*pb.Output) (values []string, _ error) {
 	batches := 0
 	for _, part := range read.Parts {
 		for batch, err := range part.Records(ctx) {
@@ -115,9 +120,13 @@ func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*
 
 // randomOutputs returns some outputs, and their rows in order.
 func randomOutputs(t *testing.T, in store.Store, random *rand.Rand, mode pb.ReadMode, partitions int64) (outputs []*pb.Output, all []row) {
-	prefixes := []string{"", "", strings.Repeat("p", maxKeyBytes-1), strings.Repeat("q", maxKeyBytes), strings.Repeat("\xff", 2*maxKeyBytes)}
+	long, sizes := 2*ownKeyBytes, []int{0, 1, 5, 60, 400}
+	if random.IntN(4) == 0 {
+		long, sizes = maxKeyBytes, sizes[:3]
+	}
+	prefixes := []string{"", "", strings.Repeat("p", long-1), strings.Repeat("q", long), strings.Repeat("\xff", 2*long)}
 	for i := range random.IntN(7) {
-		rows := make([]row, []int{0, 1, 5, 60, 400}[random.IntN(5)])
+		rows := make([]row, sizes[random.IntN(len(sizes))])
 		for j := range rows {
 			rows[j] = row{fmt.Sprint(i, "-", j, strings.Repeat(" ", 200)), string(numberKey(random.Int64N(partitions)))}
 			if mode == byRange {
@@ -143,11 +152,9 @@ func TestSharesDivideTheRows(t *testing.T) {
 			if err != nil {
 				t.Fatal(seed, err)
 			}
-			inShare := func(r row) bool { return r.key < string(numberKey(share.To)) }
-			if mode == byRange { // the share must have the smallest keys that are left
-				sorted := slices.SortedFunc(slices.Values(left), func(a, b row) int { return strings.Compare(a.key, b.key) })
-				inShare = func(r row) bool { return len(got) > 0 && r.key <= sorted[min(len(got), len(sorted))-1].key }
-			}
+			// The share must have the smallest keys that are left.
+			sorted := slices.SortedFunc(slices.Values(left), func(a, b row) int { return strings.Compare(a.key, b.key) })
+			inShare := func(r row) bool { return len(got) > 0 && r.key <= sorted[min(len(got), len(sorted))-1].key }
 			if want := valuesOf(left, inShare); !slices.Equal(got, want) {
 				t.Fatalf("seed %d: %v has %d rows, want %d, or they differ", seed, share, len(got), len(want))
 			}
@@ -173,11 +180,11 @@ func TestTablesReadAhead(t *testing.T) {
 		outputs, want = append(outputs, finish(t, w)), append(want, value)
 	}
 	read := func(outputs []*pb.Output) (got []string, _ error) {
-		table, err := new(Reader).Open(t.Context(), in, &pb.Read{Table: "t"}, outputs, Share{})
+		table, err := new(Reader).Open(t.Context(), in, Share{}, Input{&pb.Read{Table: "t"}, outputs})
 		if err != nil {
 			t.Fatal(err)
 		}
-		for batch, err := range table.Parts[0].Records(t.Context()) {
+		for batch, err := range table[0].Parts[0].Records(t.Context()) {
 			if err != nil {
 				return nil, err
 			}
@@ -283,7 +290,7 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 			t.Errorf("got %v, want %q", err, c.want)
 		}
 	}
-	outputs := []*pb.Output{writeRows(t, nil, "o", byHash, []row{one, two}, 1)}
+	outputs := []*pb.Output{writeRows(t, nil, "o", byHash, []row{one, {key: string(numberKey(api.MaxPartitions))}}, 1)}
 	for _, share := range []Share{{0, 1, 2}, {0, 4, 3}, {-1, 1, 3}, {0, 1, api.MaxPartitions + 1}} {
 		if _, err := readShare(t.Context(), &Reader{}, nil, byHash, outputs, share); err == nil || !strings.Contains(err.Error(), "the plan is invalid") {
 			t.Errorf("%v: %v", share, err)

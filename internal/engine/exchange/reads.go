@@ -22,37 +22,61 @@ import (
 // tailBytes is how much of an object's end is read for its index. A longer index takes a second read.
 const tailBytes = 64 << 10
 
-// Share is a batch's part of an exchange: the partitions [From, To) of Partitions.
+// Share is a batch's part of an exchange: the positions [From, To) of Partitions. All positions stand for about
+// the same number of bytes.
 type Share struct{ From, To, Partitions int64 }
 
-// Reader opens the reads of one stage. It keeps the indexes of partitioned reads, because every batch needs
+// Input is a read of a stage, with the outputs that a lease lists for it.
+type Input struct {
+	Read    *pb.Read
+	Outputs []*pb.Output
+}
+
+// byKey reports whether batches divide the input by its keys.
+func (in Input) byKey() bool {
+	return in.Read.GetMode() == pb.ReadMode_READ_MODE_HASH || in.Read.GetMode() == pb.ReadMode_READ_MODE_RANGE
+}
+
+// Reader opens the reads of one stage. It keeps the latest indexes of its keyed inputs, because every batch needs
 // them. Its zero value is ready, and it is safe for use by several goroutines.
 type Reader struct {
-	mu    sync.Mutex
-	known map[string]*catalog // by mode, number of partitions and outputs
+	mu     sync.Mutex
+	latest *catalog
 }
 
-// catalog has the indexes of some keyed outputs.
+// catalog has the indexes of a stage's keyed inputs.
 type catalog struct {
-	turn    chan struct{} // full while an attempt loads or reads the fields below
-	indexes [][]index     // for each output; nil until they are loaded
-	bounds  [][]byte      // of the partitions
+	name    string
+	turn    chan struct{} // full while an attempt loads the fields below
+	indexes [][][]index   // by input and output
+	divider divider       // nil until the catalog is loaded
 }
 
-// Open returns a batch's part of the outputs that its lease lists for a read.
-func (r *Reader) Open(ctx context.Context, from store.Store, read *pb.Read, outputs []*pb.Output, share Share) (processor.Read, error) {
-	opened := Whole(from, outputs)
-	if opened.Table = read.GetTable(); opened.Table != "" && len(outputs) > 0 && !slices.ContainsFunc(outputs, notArrow) {
-		opened.Parts = []processor.Part{joinedPart(from, outputs)}
+// Open returns a batch's part of each input of its stage.
+func (r *Reader) Open(ctx context.Context, from store.Store, share Share, inputs ...Input) ([]processor.Read, error) {
+	parts, err := r.partition(ctx, from, share, slices.DeleteFunc(slices.Clone(inputs), func(in Input) bool { return !in.byKey() }))
+	if err != nil {
+		return nil, err
 	}
-	var err error
-	switch mode := read.GetMode(); mode {
-	case pb.ReadMode_READ_MODE_HASH, pb.ReadMode_READ_MODE_RANGE:
-		opened.Parts, err = r.partition(ctx, from, outputs, mode, share)
-	case pb.ReadMode_READ_MODE_ALL, pb.ReadMode_READ_MODE_UNSPECIFIED:
-		opened.Broadcast = digest(outputs)
+	reads := make([]processor.Read, len(inputs))
+	for i, in := range inputs {
+		if reads[i] = in.whole(from); in.byKey() {
+			reads[i].Parts, parts = parts[0], parts[1:]
+		}
 	}
-	return opened, err
+	return reads, nil
+}
+
+// whole returns a read of all of the input's outputs.
+func (in Input) whole(from store.Store) processor.Read {
+	opened := Whole(from, in.Outputs)
+	if opened.Table = in.Read.GetTable(); opened.Table != "" && len(in.Outputs) > 0 && !slices.ContainsFunc(in.Outputs, notArrow) {
+		opened.Parts = []processor.Part{joinedPart(from, in.Outputs)}
+	}
+	if in.Read.GetMode() <= pb.ReadMode_READ_MODE_ALL {
+		opened.Broadcast = digest(in.Outputs)
+	}
+	return opened
 }
 
 // Whole returns a read of all records of some outputs.
@@ -111,84 +135,102 @@ func isKeyed(o *pb.Output) bool { return o.GetKind() == pb.OutputKind_OUTPUT_KIN
 
 func notArrow(o *pb.Output) bool { return o.GetKind() != pb.OutputKind_OUTPUT_KIND_ARROW }
 
-// partition returns the records of a share as one part.
-func (r *Reader) partition(ctx context.Context, from store.Store, outputs []*pb.Output, mode pb.ReadMode, share Share) ([]processor.Part, error) {
-	switch {
-	case share.From < 0 || share.From >= share.To || share.To > share.Partitions || share.Partitions > api.MaxPartitions:
-		return nil, processor.Fatal("the plan is invalid: a batch reads the partitions %d to %d of %d", share.From, share.To, share.Partitions)
-	case slices.ContainsFunc(outputs, func(o *pb.Output) bool { return !isKeyed(o) }):
-		return nil, processor.Fatal("the plan is invalid: a stage reads partitions of outputs that have no keys")
-	case len(outputs) == 0:
+// partition returns a share's records of each keyed input: one part, or none if the input has no outputs.
+func (r *Reader) partition(ctx context.Context, from store.Store, share Share, inputs []Input) ([][]processor.Part, error) {
+	if len(inputs) == 0 {
 		return nil, nil
 	}
-	indexes, bounds, err := r.catalog(fmt.Sprint(mode, share.Partitions, " ", digest(outputs))).load(ctx, from, outputs, mode, share.Partitions)
-	if err != nil {
+	if share.From < 0 || share.From >= share.To || share.To > share.Partitions || share.Partitions > api.MaxPartitions {
+		return nil, processor.Fatal("the plan is invalid: a batch reads the partitions %d to %d of %d", share.From, share.To, share.Partitions)
+	}
+	c := r.catalog(inputs, share.Partitions)
+	if err := c.load(ctx, from, inputs, share.Partitions); err != nil {
 		return nil, err
 	}
-	keys := keyRange{bounds[share.From], bounds[share.To]}
-	segments, spans := keys.segments(outputs, indexes)
-	part := processor.Part{Whole: true, Records: func(ctx context.Context) processor.Records { return keys.records(ctx, from, segments, spans) }}
+	parts := make([][]processor.Part, len(inputs))
+	for i, in := range inputs {
+		if len(in.Outputs) > 0 {
+			parts[i] = []processor.Part{sectionsPart(from, in.Outputs, c.indexes[i], c.divider.divide(i, share))}
+		}
+	}
+	return parts, nil
+}
+
+// sectionsPart returns some sections of keyed outputs as one part.
+func sectionsPart(from store.Store, outputs []*pb.Output, indexes [][]index, sections []section) processor.Part {
+	part := processor.Part{Whole: true}
 	size, rows := totals(outputs)
-	part.Bytes, part.Rows = share.of(size), share.of(rows)
-	return []processor.Part{part}, nil
+	for _, s := range sections {
+		part.Bytes, part.Rows = part.Bytes+s.place.of(size), part.Rows+s.place.of(rows)
+	}
+	part.Records = func(ctx context.Context) processor.Records {
+		return func(yield func(arrow.RecordBatch, error) bool) {
+			for _, s := range sections {
+				segments, spans := s.segments(outputs, indexes)
+				for batch, err := range s.records(ctx, from, segments, spans) {
+					if !yield(batch, err) || err != nil {
+						return
+					}
+				}
+			}
+		}
+	}
+	return part
 }
 
 // of returns the share's part of a total. The parts of all shares add up to the total.
 func (s Share) of(total int64) int64 {
-	before := func(p int64) int64 { return total/s.Partitions*p + total%s.Partitions*p/s.Partitions }
-	return before(s.To) - before(s.From)
+	return portion(total, s.To, s.Partitions) - portion(total, s.From, s.Partitions)
 }
 
-func (r *Reader) catalog(key string) *catalog {
+// catalog returns the catalog of some inputs, which may not be loaded yet.
+func (r *Reader) catalog(inputs []Input, positions int64) *catalog {
+	name := fmt.Sprintln(positions)
+	for _, in := range inputs {
+		name += fmt.Sprintln(in.Read.GetMode(), in.Read.GetMaySplit(), digest(in.Outputs))
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.known == nil {
-		r.known = map[string]*catalog{}
+	if r.latest == nil || r.latest.name != name {
+		r.latest = &catalog{name: name, turn: make(chan struct{}, 1)}
 	}
-	if r.known[key] == nil {
-		r.known[key] = &catalog{turn: make(chan struct{}, 1)}
-	}
-	return r.known[key]
+	return r.latest
 }
 
-// load returns the outputs' indexes, and the bounds of their partitions. After a failure, the next attempt
-// tries again.
-func (c *catalog) load(ctx context.Context, from store.Store, outputs []*pb.Output, mode pb.ReadMode, partitions int64) (_ [][]index, _ [][]byte, err error) {
+// load reads the inputs' indexes once. After a failure, the next attempt tries again.
+func (c *catalog) load(ctx context.Context, from store.Store, inputs []Input, positions int64) (err error) {
 	select {
 	case c.turn <- struct{}{}:
 		defer func() { <-c.turn }()
 	case <-ctx.Done():
-		return nil, nil, context.Cause(ctx)
+		return context.Cause(ctx)
 	}
-	if c.indexes != nil {
-		return c.indexes, c.bounds, nil
+	if c.divider != nil {
+		return nil
 	}
-	indexes, err := loadIndexes(ctx, from, outputs)
-	if err != nil {
-		return nil, nil, err
+	mode, byInput := inputs[0].Read.GetMode(), make([][]index, len(inputs))
+	c.indexes = make([][][]index, len(inputs))
+	for i, in := range inputs {
+		switch {
+		case in.Read.GetMode() != mode:
+			return processor.Fatal("the plan is invalid: a stage reads both by hash and by range")
+		case slices.ContainsFunc(in.Outputs, func(o *pb.Output) bool { return !isKeyed(o) }):
+			return processor.Fatal("the plan is invalid: a stage reads partitions of outputs that have no keys")
+		}
+		if c.indexes[i], err = loadIndexes(ctx, from, in.Outputs); err != nil {
+			return err
+		}
+		byInput[i] = slices.Concat(c.indexes[i]...)
 	}
 	if mode == pb.ReadMode_READ_MODE_RANGE {
-		c.bounds = quantiles(indexes, partitions)
-	} else if c.bounds, err = numberBounds(indexes, partitions); err != nil {
-		return nil, nil, err
+		c.divider = newQuantiles(slices.Concat(byInput...), positions)
+		return nil
 	}
-	c.indexes = indexes
-	return c.indexes, c.bounds, nil
-}
-
-// numberBounds returns the bounds of n numbered partitions. It fails if records would be in none of them.
-func numberBounds(indexes [][]index, n int64) (bounds [][]byte, err error) {
-	for p := range n + 1 {
-		bounds = append(bounds, numberKey(p))
+	hashed, err := newHashes(inputs, byInput)
+	if err == nil {
+		c.divider = hashed
 	}
-	for _, x := range slices.Concat(indexes...) {
-		x.each(func(_ int64, b block) {
-			if last := b.keys[len(b.keys)-1]; len(last) != len(bounds[n]) || !below(last, bounds[n]) {
-				err = processor.Fatal("the plan is invalid: a stage has %d partitions, but its input has the key 0x%x", n, last)
-			}
-		})
-	}
-	return bounds, err
+	return err
 }
 
 // loadIndexes reads the indexes of several outputs at once.
@@ -237,7 +279,7 @@ func loadPackIndexes(ctx context.Context, from store.Store, o *pb.Output) ([]ind
 
 // keyedPart returns all records of keyed outputs as one part.
 func keyedPart(from store.Store, outputs []*pb.Output) processor.Part {
-	part, all := processor.Part{Whole: true}, keyRange{nil, afterAll}
+	part := processor.Part{Whole: true}
 	part.Bytes, part.Rows = totals(outputs)
 	part.Records = func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
@@ -246,8 +288,8 @@ func keyedPart(from store.Store, outputs []*pb.Output) processor.Part {
 				yield(nil, err)
 				return
 			}
-			segments, spans := all.segments(outputs, indexes)
-			all.records(ctx, from, segments, spans)(yield)
+			segments, spans := allKeys.segments(outputs, indexes)
+			allKeys.records(ctx, from, segments, spans)(yield)
 		}
 	}
 	return part

@@ -92,7 +92,7 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	}
 	measures := !lenient && !b.graph.repeats && b.deps.Force == nil // a forced plan must be the plan that runs
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
-		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: b.partitions(), Large: b.large(), Once: lenient, Force: b.deps.Force,
+		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: defaultPartitions, Large: b.large(), Once: lenient, Force: b.deps.Force,
 		Measures: measures, Measured: b.measured[min(b.measures(), len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
 	})
 	if len(stages) == 1 && stages[0].One && stages[0].Input.Relation == tables[0] {
@@ -191,7 +191,7 @@ func (s *spreading) collectInput() {
 
 // read returns the Read of a table that stages have made.
 func (s *spreading) read(r derive.Read) *pb.Read {
-	read := &pb.Read{Stages: slices.Clone(s.stored[sqlname.Fold(r.Name)].stages), Mode: r.Mode, Key: r.Key}
+	read := &pb.Read{Stages: slices.Clone(s.stored[sqlname.Fold(r.Name)].stages), Mode: r.Mode, Key: r.Key, MaySplit: r.MaySplit}
 	if len(r.Stages) > 0 {
 		read.Stages = nil
 	}

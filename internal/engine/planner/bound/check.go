@@ -45,6 +45,8 @@ type checker struct {
 	equal []classes
 	// isComplete reports whether a batch has all rows of each group, apart from the choice; it may be nil.
 	isComplete func(o *operator, group []columnID) bool
+	// plainJoins means that divided tables may meet only in inner and left joins by `=`.
+	plainJoins bool
 }
 
 // ErrUnread is the reason for a query that names a table, and has no need to scan it.
@@ -54,7 +56,9 @@ var ErrUnread = errors.New("its answer doesn't depend on the records")
 var ErrVaries = errors.New("could give each batch other rows")
 
 // Check returns why the batches of a choice would not give the query's answer, or nil if they would.
-func (p *Plan) Check(choice Choice) error {
+func (p *Plan) Check(choice Choice) error { return p.newChecker(choice).check() }
+
+func (p *Plan) newChecker(choice Choice) *checker {
 	c := &checker{Plan: p, choice: choice}
 	for _, key := range choice.Types {
 		equal := newClasses(len(p.columns))
@@ -65,7 +69,7 @@ func (p *Plan) Check(choice Choice) error {
 		}
 		c.equal = append(c.equal, equal)
 	}
-	return c.check()
+	return c
 }
 
 func (c *checker) check() error {
@@ -112,7 +116,7 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 	case o.table >= 0:
 		return c.divided(o.table), nil
 	case o.combines == innerJoin, c.isLateralOverDivided(o, children):
-		shares = c.merge(slices.Concat(children...), o.equal)
+		shares = c.merge(slices.Concat(children...), c.equalities(o))
 	case o.combines == leftJoin:
 		shares, err = c.keepLeft(o, children[0], children[1])
 	default:
@@ -208,7 +212,7 @@ func (c *checker) keepLeft(o *operator, left, right []share) ([]share, error) {
 	if len(right) == 0 {
 		return left, nil
 	}
-	equalities := o.equal
+	equalities := c.equalities(o)
 	if o.mark >= 0 && c.columns[o.mark].read { // as in NOT IN, a NULL in any batch would change the mark
 		equalities = slices.DeleteFunc(slices.Clone(equalities), func(e equality) bool { return !e.nullSafe })
 	}

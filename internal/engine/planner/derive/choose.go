@@ -24,6 +24,7 @@ type way struct {
 	top    top
 	choice bound.Choice
 	needed []int // see bound.Plan.Needed
+	splits []int // see bound.Plan.Splittable
 	cost   float64
 }
 
@@ -65,7 +66,7 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 		}
 		for _, c := range part.Choices(bytes) {
 			if cost := s.cost(tables, bytes, c); cost < worthwhile*alone || len(tables) == 1 || force != nil {
-				ways = append(ways, way{plan, top(t), c, part.Needed(c), cost})
+				ways = append(ways, way{plan, top(t), c, part.Needed(c), part.Splittable(c), cost})
 			}
 		}
 	}

@@ -40,6 +40,7 @@ func (s *spreader) mark(query node, w way) {
 			continue
 		}
 		d := division{Read: Read{Relation: relations[i], Mode: forward}, needed: slices.Contains(w.needed, i), alone: len(c.Tables) == 1}
+		d.MaySplit = slices.Contains(w.splits, i)
 		for k, index := range key {
 			typ := relations[c.Types[k].Table].Columns[c.Types[k].Index].GetType()
 			d.Mode, d.key = hashed, append(d.key, &pb.Column{Name: d.Columns[index].GetName(), Type: typ})

@@ -51,7 +51,7 @@ func (s *spreader) exchange(ctx context.Context, query node) error {
 		name := stored.Name
 		if e.Mode == hashed {
 			s.hashBy(stored, e.key, e.alone)
-			name = s.standFor(division{Read: Read{stored, hashed, e.Key}})
+			name = s.standFor(division{Read: Read{stored, hashed, e.Key, e.MaySplit}})
 		}
 		if keys == "" && e.Mode == hashed && e.needed && filtered && e.bytes() <= s.fleet.MemoryBytes && !s.fleet.Once {
 			keys, keyBytes = "SELECT "+stored.hash(e.key)+" FROM "+quote(stored.Name), e.bytes()
@@ -137,18 +137,24 @@ func (s *spreader) readCopy(ctx context.Context, ref node, table *Relation, name
 // hash returns an expression for the hash of a key, which is never NULL. A value that can't be cast
 // matches no other, so any hash will do.
 func (r *Relation) hash(key []*pb.Column) string {
+	return "hash(" + strings.Join(r.keyValues(key), ", ") + ")"
+}
+
+// keyValues returns expressions for the columns of a key, in the types in which they are hashed.
+func (r *Relation) keyValues(key []*pb.Column) []string {
 	values := make([]string, len(key))
 	for i, c := range key {
 		values[i] = fmt.Sprintf("TRY_CAST(%s AS %s)", r.restored(c.GetName()), c.GetType())
 	}
-	return "hash(" + strings.Join(values, ", ") + ")"
+	return values
 }
 
 // hashBy makes a table's stage write the number of each row's partition. The key is hashed twice,
 // because DuckDB's hash tables use the low bits of the first hash. A stable sort keeps the source order,
-// which functions such as list and first see.
+// which functions such as list and first see. Partition 0 has only the NULL key.
 func (s *spreader) hashBy(r *Relation, key []*pb.Column, stable bool) {
-	r.keyBy(fmt.Sprintf("CAST(hash(%s) %% %d AS UINTEGER)", r.hash(key), s.fleet.Partitions), "UINTEGER")
+	isNull := strings.Join(r.keyValues(key), " IS NULL AND ") + " IS NULL"
+	r.keyBy(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE hash(%s) %% %d + 1 END AS UINTEGER)", isNull, r.hash(key), s.fleet.Partitions), "UINTEGER")
 	if stable {
 		r.Stages[0].Query += ", row_number() OVER ()"
 	}

@@ -34,7 +34,7 @@ type Fleet struct {
 	Slots int
 	// MemoryBytes is the memory of one slot.
 	MemoryBytes int64
-	// Partitions is the number of partitions of each exchange.
+	// Partitions is the number of partitions into which keys are hashed. NULL has one more.
 	Partitions uint32
 	// Large is the size in bytes from which a table is worth several batches.
 	Large int64
@@ -81,6 +81,8 @@ type Read struct {
 	Mode pb.ReadMode
 	// Key lists the key columns of an exchange, for display.
 	Key string
+	// MaySplit means that several batches may divide the rows of a frequent key, as in pb.Read.
+	MaySplit bool
 }
 
 // Short names for the modes of a Read.

@@ -221,7 +221,7 @@ func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, par
 	switch {
 	case partials.canSortBy(parts.sortKey):
 		partials.sortBy(parts.sortKey)
-		rename(query, partials.Name, s.standFor(division{Read: Read{partials, ranged, parts.sortShown}}))
+		rename(query, partials.Name, s.standFor(division{Read: Read{Relation: partials, Mode: ranged, Key: parts.sortShown}}))
 		return s.emit(ctx, query, "each batch sorts one range of the key")
 	case parts.nested:
 		return s.plan(ctx, query)

@@ -115,9 +115,9 @@ func (f *fleet) run(stages []*Stage, n int) *answer {
 			if s.One && p > 0 {
 				break
 			}
-			with := "batch AS (" + f.part(s.Input, p, n, output) + ")"
+			with := "batch AS (" + f.part(s, s.Input, p, n, output) + ")"
 			for _, r := range s.Tables {
-				with += ", " + quote(r.Name) + " AS (" + f.part(r, p, n, output) + ")"
+				with += ", " + quote(r.Name) + " AS (" + f.part(s, r, p, n, output) + ")"
 				step.Tables = append(step.Tables, &pb.Table{Name: r.Name})
 			}
 			statement := "INSERT INTO " + output(s)
@@ -145,7 +145,7 @@ func (f *fleet) run(stages []*Stage, n int) *answer {
 }
 
 // part returns a query for the rows of a table that batch p of n reads.
-func (f *fleet) part(r Read, p, n int, output func(*Stage) string) string {
+func (f *fleet) part(stage *Stage, r Read, p, n int, output func(*Stage) string) string {
 	var outputs, items []string
 	for _, s := range r.Stages {
 		outputs = append(outputs, "FROM "+output(s))
@@ -164,10 +164,20 @@ func (f *fleet) part(r Read, p, n int, output func(*Stage) string) string {
 	number := map[pb.ReadMode]string{
 		all:     fmt.Sprint(p),
 		forward: fmt.Sprintf("(row_number() OVER () - 1) * %d // (SELECT count(*) FROM %s)", n, from),
-		hashed:  "__key",
+		hashed:  hashedBatch(stage, r, p, n),
 		ranged:  fmt.Sprintf("(SELECT count(*) FROM %[2]s o WHERE o.__key < t.__key) * %[1]d // (SELECT count(*) FROM %[2]s)", n, from),
 	}[r.Mode]
 	return fmt.Sprintf("SELECT %s FROM (SELECT *, %s AS __batch FROM %s t) WHERE __batch = %d", strings.Join(items, ", "), number, from, p)
+}
+
+// hashedBatch returns an expression that is p for the rows that batch p of n gets of a hashed read. If the stage
+// allows it, every partition is split, and the reads take turns to be divided.
+func hashedBatch(stage *Stage, r Read, p, n int) string {
+	splits := slices.DeleteFunc(append([]Read{stage.Input}, stage.Tables...), func(r Read) bool { return !r.MaySplit })
+	if len(splits) == 0 {
+		return fmt.Sprint("__key % ", n)
+	}
+	return fmt.Sprintf("if(__key = 0 OR __key %% %d = %d, row_number() OVER () %% %d, %d)", len(splits), slices.Index(splits, r), n, p)
 }
 
 // shape describes stages by what they read.

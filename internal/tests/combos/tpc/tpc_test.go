@@ -160,6 +160,7 @@ func (r *trial) count(number int, query string, plan *pb.Plan) {
 type result struct {
 	columns []string // names and types
 	rows    []row
+	sizes   []int // the rows of each batch
 	plan    *pb.Plan
 }
 
@@ -221,9 +222,11 @@ func read(ctx context.Context, client *api.Client, id string) (*result, error) {
 		if err != nil {
 			return nil, err
 		}
+		before := len(got.rows)
 		for batches.Next() {
 			got.rows = append(got.rows, rowsOf(batches.RecordBatch())...)
 		}
+		got.sizes = append(got.sizes, len(got.rows)-before)
 		batches.Release()
 		if err := batches.Err(); err != nil {
 			return nil, err

@@ -1,0 +1,173 @@
+package exchange
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/protowire"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// hashedInput writes outputs whose values are a row's key and a unique number.
+func hashedInput(t *testing.T, in store.Store, name string, outputs, rows, perFrame int, partition func() int64) (input Input, values []string) {
+	input.Read = &pb.Read{Mode: byHash}
+	for i := range outputs {
+		list := make([]row, rows)
+		for j := range list {
+			key := string(numberKey(partition()))
+			list[j] = row{fmt.Sprintf("%s%06d", key, len(values)), key}
+			values = append(values, list[j].value)
+		}
+		slices.SortFunc(list, func(a, b row) int { return strings.Compare(a.key, b.key) })
+		input.Outputs = append(input.Outputs, writeRows(t, in, fmt.Sprint(name, i), byHash, list, perFrame))
+	}
+	return input, values
+}
+
+// readSides returns a share's values of both sides of a join.
+func readSides(t *testing.T, r *Reader, in store.Store, share Share, sides [2]Input) (values [2][]string) {
+	t.Helper()
+	reads, err := r.Open(t.Context(), in, share, sides[:]...)
+	for i := 0; i < len(reads) && err == nil; i++ {
+		values[i], err = readValues(t.Context(), reads[i], sides[i].Outputs)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return values
+}
+
+// The shares of inner, left and full joins give each row of the answer once, however the outputs are packed.
+func TestSplitPartitionsKeepTheAnswer(t *testing.T) {
+	repeated := 0
+	for seed := range uint64(90) {
+		random, in, splittable := rand.New(rand.NewPCG(seed, 1)), store.NewMemory(), int(seed%3)
+		join := func(answer map[[2]string]int, sides [2][]string) {
+			for _, left := range sides[0] {
+				matched := false
+				for _, right := range sides[1] {
+					if left[:4] == right[:4] && (splittable == 0 || numberOf([]byte(left)) != nullPartition) {
+						matched = true
+						answer[[2]string{left, right}]++
+					}
+				}
+				if !matched && splittable < 2 {
+					answer[[2]string{left}]++
+				}
+			}
+		}
+		var sides [2]Input
+		var all [2][]string
+		for i := range sides {
+			frequent, keys := []int64{nullPartition, 1, 2, 400}[random.IntN(4)], []int64{3, 9, 900}[random.IntN(3)]
+			sides[i], all[i] = hashedInput(t, in, fmt.Sprint(i), random.IntN(5), random.IntN(40), 3+random.IntN(30), func() int64 {
+				return []int64{frequent, random.Int64N(keys)}[random.IntN(2)]
+			})
+			sides[i].Read.MaySplit = i < splittable
+		}
+		got, want, extra := map[[2]string]int{}, map[[2]string]int{}, -len(all[0])-len(all[1])
+		for from, n := int64(0), []int64{2, 7, 1000}[random.IntN(3)]; from < n; {
+			share, packed := Share{from, min(from+1+random.Int64N(n/3+1), n), n}, sides
+			packed[seed%2].Outputs = packNeighbours(t, in, random, sides[seed%2].Outputs)
+			values := readSides(t, &Reader{}, in, share, packed)
+			join(got, values)
+			from, extra = share.To, extra+len(values[0])+len(values[1])
+		}
+		if join(want, all); !maps.Equal(got, want) || splittable == 0 && extra != 0 {
+			t.Fatalf("seed %d: the answer has %d rows of %d, or others; %d rows were repeated", seed, len(got), len(want), extra)
+		}
+		repeated += extra
+	}
+	if repeated == 0 {
+		t.Error("no partition was split")
+	}
+}
+
+// Shares are even if half of the keys are equal, and each reads only its own part of these rows.
+func TestFrequentKeysAreSplit(t *testing.T) {
+	longtest.Skip(t)
+	const shares, none = 16, -1
+	for _, frequent := range [][2]int64{{none, none}, {nullPartition, nullPartition}, {9000, none}, {none, 9000}, {77, 9000}} {
+		random, in, r := rand.New(rand.NewPCG(1, 1)), &meter{Store: store.NewMemory()}, &Reader{}
+		var sides [2]Input
+		var stored int64
+		for i, key := range frequent {
+			sides[i], _ = hashedInput(t, in, fmt.Sprint(i), 2, 15_000, 256, func() int64 {
+				if key != none && random.IntN(2) == 0 {
+					return key
+				}
+				return 1 + random.Int64N(1<<14)
+			})
+			sides[i].Read.MaySplit = true
+			stored += sizeOf(sides[i].Outputs[0]) + sizeOf(sides[i].Outputs[1])
+		}
+		var rows []int
+		for p := range int64(shares) {
+			values := readSides(t, r, in, Share{p, p + 1, shares}, sides)
+			rows = append(rows, len(values[0])+len(values[1]))
+		}
+		if slices.Max(rows) > 60_000/shares*5/4 || in.bytes.Load() > stored*2 {
+			t.Errorf("%v: the shares have %v rows, and read %d bytes of %d", frequent, rows, in.bytes.Load(), stored)
+		}
+	}
+}
+
+// Keys with long common prefixes divide evenly, and long tails stay out of the index.
+func TestLongKeys(t *testing.T) {
+	for _, c := range []struct{ prefix, tail int }{{64, 0}, {5000, 0}, {100, 5000}} {
+		in, rows := store.NewMemory(), make([]row, 200)
+		for i := range rows {
+			rows[i].key = fmt.Sprintf("%d%*d%*s", i/100, c.prefix+3, i, c.tail, "")
+		}
+		o := writeRows(t, in, "o", byRange, rows, 25)
+		for p := range int64(4) {
+			if got, err := readShare(t.Context(), &Reader{}, in, byRange, []*pb.Output{o}, Share{p, p + 1, 4}); err != nil || len(got) < 45 || len(got) > 55 {
+				t.Errorf("%+v: share %d has %d rows: %v", c, p, len(got), err)
+			}
+		}
+		if x, err := loadIndex(t.Context(), in, o); err != nil || len(x[0].encoded) > len(rows)*(c.prefix+2*ownKeyBytes) {
+			t.Errorf("%+v: the index is too long: %v", c, err)
+		}
+	}
+}
+
+func TestLongKeysFitInAnIndex(t *testing.T) {
+	x, key := &indexer{}, make([]byte, maxKeyBytes)
+	for range maxIndexBytes / maxKeyBytes {
+		x.blocks = append(x.blocks, block{keys: [][]byte{key}})
+	}
+	if x.shorten(); len(x.blocks[0].keys[0]) != maxKeyBytes/2 {
+		t.Errorf("a key has %d bytes", len(x.blocks[0].keys[0]))
+	}
+}
+
+// Thousands of shares are even, although all outputs have the same blocks, and too many keys to use them all.
+func TestManySharesAreEven(t *testing.T) {
+	longtest.Skip(t)
+	const outputs, blocks, keys, shares = 128, 4096, 1 << 14, 2000
+	x := index{to: blocks * 100}
+	for i := range int64(blocks) {
+		x.encoded = append(protowire.AppendVarint(append(x.encoded, 100), 1<<20), 2)
+		x.encoded = protowire.AppendBytes(protowire.AppendBytes(x.encoded, numberKey(i*keys/blocks)), numberKey((i+1)*keys/blocks-1))
+	}
+	indexes := slices.Repeat([]index{x}, outputs)
+	hashed, err := newHashes([]Input{{}}, [][]index{indexes})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, d := range []divider{hashed, newQuantiles(indexes, shares)} {
+		for p := int64(1); p < shares-1; p++ {
+			k := d.divide(0, Share{p, p + 1, shares})[0]
+			if n := numberOf(k.high.key) - numberOf(k.low.key); n > 2*keys/shares {
+				t.Fatalf("%T: share %d has %d keys", d, p, n)
+			}
+		}
+	}
+}

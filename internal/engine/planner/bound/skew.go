@@ -1,0 +1,43 @@
+package bound
+
+import (
+	"maps"
+	"slices"
+)
+
+// Splittable returns the tables of a valid choice whose rows of one key may be in several batches, if each of
+// these batches has all rows of that key from the other tables. There are none unless the tables meet in inner
+// and left joins by `=`. A NULL key then matches nothing, so no batch needs all rows with that key.
+func (p *Plan) Splittable(choice Choice) []int {
+	if len(choice.Tables) < 2 || p.castTables(choice) > 1 {
+		return nil
+	}
+	c := p.newChecker(choice)
+	if c.plainJoins = true; c.check() != nil {
+		return nil
+	}
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(choice.Tables)), func(table int) bool { return p.CheckSplit(table) != nil })
+}
+
+// castTables counts the tables whose key is hashed in another type. A value that doesn't fit that type is hashed
+// as NULL, and may still match a value of a second such table.
+func (p *Plan) castTables(choice Choice) (n int) {
+	for table, key := range choice.Tables {
+		if !slices.EqualFunc(key, choice.Types, func(index int, hashed Column) bool { return sameType(p.typeOf(Column{table, index}), p.typeOf(hashed)) }) {
+			n++
+		}
+	}
+	return n
+}
+
+// equalities returns the equalities of an operator on which divided tables may meet.
+func (c *checker) equalities(o *operator) []equality {
+	plainLeft := o.name == "COMPARISON_JOIN" && text(o.node, "join_type") == "LEFT"
+	switch {
+	case !c.plainJoins:
+		return o.equal
+	case o.combines == innerJoin, plainLeft:
+		return slices.DeleteFunc(slices.Clone(o.equal), func(e equality) bool { return e.nullSafe })
+	}
+	return nil
+}

@@ -1,0 +1,38 @@
+//go:build cgo
+
+package derive
+
+import (
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// Only inner and left joins by = split a key, and an outer join splits only its preserved side.
+func TestWhichReadsMaySplit(t *testing.T) {
+	longtest.Skip(t)
+	f := openFleet(t)
+	f.use(map[string]int64{"input": 9e10, "b": 4e10}, "input", "b")
+	for rest, want := range map[string]string{
+		"JOIN b ON a.k = b.w":                                              "kw",
+		", b WHERE a.k = b.w":                                              "kw",
+		"LEFT JOIN b ON a.k = b.w":                                         "k",
+		"RIGHT JOIN b ON a.k = b.w":                                        "w",
+		"FULL JOIN b ON a.k = b.w":                                         "",
+		"SEMI JOIN b ON a.k = b.w":                                         "",
+		"JOIN b ON a.k IS NOT DISTINCT FROM b.w":                           "",
+		"LEFT JOIN b ON a.k IS NOT DISTINCT FROM b.w":                      "",
+		"JOIN b ON a.k = b.w QUALIFY count(*) OVER (PARTITION BY a.k) > 1": "",
+	} {
+		stages, _ := f.spread(f.derive("SELECT a.id FROM input a "+rest), Fleet{Partitions: 4, Large: 1 << 20})
+		last, got := stages[len(stages)-1], ""
+		for _, r := range append([]Read{last.Input}, last.Tables...) {
+			if r.MaySplit {
+				got += r.Key
+			}
+		}
+		if last.Input.Mode != hashed || got != want {
+			t.Errorf("%s splits %q, and not %q: %s", rest, got, want, shape(stages))
+		}
+	}
+}

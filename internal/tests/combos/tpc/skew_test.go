@@ -1,0 +1,53 @@
+package tpc
+
+import (
+	"fmt"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// No batch has twice the median's rows if half of a join's keys are NULL or equal, or if sort keys begin alike.
+func TestSkewedKeysGiveEvenBatches(t *testing.T) {
+	longtest.Skip(t)
+	const batches = 8
+	r := &trial{db: openDuckDB(t), client: startCluster(t, 2, nil), patterns: map[string]string{}}
+	for _, table := range []string{"visits", "users"} {
+		r.patterns[table] = filepath.Join(t.TempDir(), table+".csv")
+		for _, statement := range []string{
+			"CREATE TABLE " + table + " AS SELECT i AS id, if(i % 2, i, NULL) AS sparse, if(i % 2, i, 7) AS hot FROM range(4000) t(i)",
+			fmt.Sprintf("COPY %s TO '%s'", table, r.patterns[table]),
+		} {
+			if _, err := r.db.Rows(t.Context(), statement); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	for _, query := range []string{
+		"SELECT v.id, u.id AS u FROM visits v JOIN users u ON v.hot = u.id",
+		"SELECT v.id, u.id AS u FROM visits v JOIN users u ON v.id = u.hot",
+		"SELECT v.id, u.id AS u FROM visits v JOIN users u USING (sparse)",
+		"SELECT v.id, u.id AS u FROM visits v LEFT JOIN users u ON v.hot = u.id",
+		"SELECT v.id, u.id AS u FROM visits v LEFT JOIN users u USING (sparse)",
+		"SELECT repeat('u', 200) || id AS url FROM visits ORDER BY url",
+	} {
+		want, err := ask(t.Context(), r.db, query)
+		if err != nil {
+			t.Fatal(err)
+		}
+		got, err := r.run(t.Context(), r.client, query, batches)
+		if err == nil {
+			err = want.check(got.rows)
+		}
+		if err != nil {
+			t.Fatalf("%s: %v", query, err)
+		}
+		slices.Sort(got.sizes)
+		t.Log(got.sizes)
+		if len(got.sizes) != batches || got.sizes[batches-1] > 2*got.sizes[batches/2-1] { // a scan has one batch more
+			t.Errorf("%s: the batches have %v rows", query, got.sizes)
+		}
+	}
+}

@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -139,6 +140,9 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 		s.reader = b.partitioned(&pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_FORWARD})
 	}
 	for i, stage := range stages {
+		if stage.Oversized != nil {
+			b.noteBroadcast(stage.Oversized)
+		}
 		if i > 0 || !fused {
 			s.begin(stage, readsInput(stage))
 		}
@@ -152,6 +156,19 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 	last := lastOf(stages)
 	b.spreadAnswer = d.Kind != derive.Direct
 	return b.answer(last.Query, last.Input.Columns, d, last.Reason)
+}
+
+// noteBroadcast warns of a broadcast that is larger than a slot's memory.
+func (b *builder) noteBroadcast(table *derive.Relation) {
+	name := "the table " + cmp.Or(table.Name, b.plan.GetTable().GetName(), "input")
+	if len(table.Stages) > 0 {
+		name = "an intermediate result"
+	}
+	note := "stage " + b.name + ": each batch reads all of " + name + ", which may exceed a slot's memory; " +
+		"only a join by = divides both of its sides (write NOT EXISTS for NOT IN)"
+	if !slices.Contains(b.plan.Notes, note) {
+		b.plan.Notes = append(b.plan.Notes, note)
+	}
 }
 
 // gather gives a query's answer as one batch to code that sees batches, however the query was spread.

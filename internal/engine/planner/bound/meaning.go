@@ -21,6 +21,8 @@ type meanings struct {
 	plan    *Plan
 	columns map[columnID]meaning
 	rows    map[*operator]meaning
+	// anyOrder means that the order of joins and filters is ignored.
+	anyOrder bool
 }
 
 func (p *Plan) meanings() *meanings {
@@ -59,9 +61,12 @@ func (m *meanings) ofColumn(id columnID) meaning {
 	var found meaning
 	switch c := &m.plan.columns[id]; text(c.expression, "expression_class") {
 	case "":
-		if c.from >= 0 {
-			found = digest("copy", m.ofRows(c.by), m.ofColumn(c.from))
-		} else {
+		switch {
+		case c.from >= 0:
+			found = digest("copy", m.ofMaker(c.by), m.ofColumn(c.from))
+		case id == c.by.mark:
+			found = digest("mark", m.ofMaker(c.by))
+		default:
 			found = digest("made", m.ofRows(c.by), id-c.by.first)
 		}
 	case groupingCall:
@@ -122,6 +127,10 @@ func (m *meanings) ofRows(o *operator) meaning {
 	}
 	if known, ok := m.rows[o]; ok {
 		return known
+	}
+	if m.anyOrder && o.commutes() {
+		m.rows[o] = digest(slices.Sorted(slices.Values(m.terms(o))))
+		return m.rows[o]
 	}
 	parts := []any{o.name, o.leaf}
 	for _, child := range o.children {

@@ -299,6 +299,7 @@ func (p *Plan) filter(o *operator, conditions []object, in []columnID) {
 			}
 		default:
 			p.reads(o, e, in)
+			p.readImplied(o, e, in)
 		}
 	}
 }
@@ -360,6 +361,7 @@ func (p *Plan) join(o *operator, n object, in []columnID) {
 	case kind == "INNER" && (o.name == "ASOF_JOIN" || o.name == "DELIM_JOIN"):
 		o.combines = leftJoin
 	case kind == "INNER":
+		p.readImplied(o, field(n, "condition"), in)
 	case kind == "LEFT", kind == "SINGLE":
 		o.combines, o.out = leftJoin, slices.Concat(left, p.nullable(right...))
 	case kind == "SEMI", kind == "ANTI":

@@ -26,6 +26,9 @@ type way struct {
 	needed []int // see bound.Plan.Needed
 	splits []int // see bound.Plan.Splittable
 	cost   float64
+	// oversized is as in Stage. Heavy means that it is set, or that several exchanges would cost less.
+	oversized *Relation
+	heavy     bool
 }
 
 // The cost of a way is the time of one slot. Its unit is the time to read a byte. The ratios are
@@ -39,23 +42,27 @@ const (
 	worthwhile = 0.9
 )
 
-// ways returns the ways to divide a SELECT that are better than one batch, the cheapest first. For
+// ways returns the ways to try for a SELECT, in order.
+func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot error) {
+	ways, cannot = s.sortedWays(ctx, query)
+	if s.fleet.Force != nil {
+		ways = s.fleet.Force.skip(ctx, s.q, query, ways)
+	}
+	return ways, cannot
+}
+
+// sortedWays returns the ways to divide a SELECT that are better than one batch, the cheapest first. For
 // one table that is every way, since windows and groups cost far more than a join. The error says why
 // there are no more.
-func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot error) {
+func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cannot error) {
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
 		return nil, err
 	}
-	var tables []*Relation
-	var bytes []int64
-	uses := plan.Uses()
-	for i, t := range tablesBelow(query) {
-		r := s.relations[tableName(t)]
-		tables, bytes = append(tables, r), append(bytes, r.sizeOf(uses.Read(i)))
-	}
+	tables, bytes := s.sizes(query, plan)
 	cannot = unsplittable("each batch would repeat most of the work")
-	alone, force := s.cost(tables, bytes, bound.Choice{}), s.fleet.Force
+	alone, inSteps := s.cost(tables, bytes, bound.Choice{}), s.costInSteps(tables, bytes)
+	spills := total(bytes)-slices.Max(bytes) > s.fleet.room() // in one batch
 	outer := plan.Select()
 	for t, part := range [...]*bound.Plan{noMerge: plan, mergeRows: outer.Rows, mergeGroups: outer.Records} { // what the batches run
 		if part == nil {
@@ -65,16 +72,91 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 			cannot = unsplittable(err.Error())
 		}
 		for _, c := range part.Choices(bytes) {
-			if cost := s.cost(tables, bytes, c); cost < worthwhile*alone || len(tables) == 1 || force != nil {
-				ways = append(ways, way{plan, top(t), c, part.Needed(c), part.Splittable(c), cost})
+			w := way{plan: plan, top: top(t), choice: c, cost: s.cost(tables, bytes, c), oversized: s.oversized(tables, bytes, c)}
+			if better := w.cost < worthwhile*alone || spills && w.oversized == nil; better || len(tables) == 1 || s.fleet.Force != nil {
+				w.needed, w.splits = part.Needed(c), part.Splittable(c)
+				w.heavy = w.oversized != nil || w.cost > inSteps
+				ways = append(ways, w)
 			}
 		}
 	}
-	slices.SortStableFunc(ways, func(a, b way) int { return cmp.Compare(a.cost, b.cost) })
-	if force != nil {
-		ways = force.skip(ctx, s.q, query, ways)
-	}
+	slices.SortStableFunc(ways, func(a, b way) int { return cmp.Or(cmp.Compare(a.rank(), b.rank()), cmp.Compare(a.cost, b.cost)) })
 	return ways, cannot
+}
+
+// rank orders ways before their costs do.
+func (w way) rank() int {
+	if w.oversized != nil {
+		return 1
+	}
+	return 0
+}
+
+// isLight reports whether a query has a way that is not heavy.
+func (s *spreader) isLight(ctx context.Context, query node) bool {
+	ways, _ := s.sortedWays(ctx, query)
+	return len(ways) > 0 && !ways[0].heavy
+}
+
+// sizes returns the tables of a query, and the sizes of their columns that it uses.
+func (s *spreader) sizes(query node, plan *bound.Plan) (tables []*Relation, bytes []int64) {
+	uses := plan.Uses()
+	for i, t := range tablesBelow(query) {
+		r := s.relations[tableName(t)]
+		tables, bytes = append(tables, r), append(bytes, r.sizeOf(uses.Read(i)))
+	}
+	return tables, bytes
+}
+
+func total(bytes []int64) (sum int64) {
+	for _, b := range bytes {
+		sum += b
+	}
+	return sum
+}
+
+func (f Fleet) slots() float64 { return float64(max(f.Slots, 2)) }
+
+// room returns the size up to which the tables that a batch reads whole fit in its memory.
+func (f Fleet) room() int64 { return max(f.MemoryBytes, f.Large) }
+
+// oversized returns the largest table that a choice leaves whole; nil if all such tables fit in a slot's memory.
+func (s *spreader) oversized(tables []*Relation, bytes []int64, c bound.Choice) *Relation {
+	whole := slices.Clone(bytes)
+	for i := range c.Tables {
+		whole[i] = 0
+	}
+	if total(whole) <= s.fleet.room() {
+		return nil
+	}
+	return tables[slices.Index(whole, slices.Max(whole))]
+}
+
+// broadcastLimit returns the size up to which a broadcast is better than one more exchange of a query's tables.
+func (s *spreader) broadcastLimit(bytes []int64) int64 {
+	even := float64(total(bytes)) * (exchangeCost + workCost) / (1 + workCost) / s.fleet.slots()
+	return min(max(int64(even), s.fleet.Large), s.fleet.room())
+}
+
+// costInSteps estimates the cost of a query with two keys: it exchanges all rows twice, and broadcasts a small table.
+func (s *spreader) costInSteps(tables []*Relation, bytes []int64) (cost float64) {
+	for i, r := range tables {
+		cost += r.readCost(bytes[i]) + 2*(exchangeCost+workCost)*float64(bytes[i])
+	}
+	return cost/s.fleet.slots() + (1+workCost)*float64(s.fleet.Large)
+}
+
+// needsSteps reports whether several exchanges may be better than one batch.
+func (s *spreader) needsSteps(tables []*Relation, bytes []int64) bool {
+	return len(tables) == 1 || total(bytes) > s.fleet.room() || s.cost(tables, bytes, bound.Choice{}) > s.costInSteps(tables, bytes)
+}
+
+// readCost returns the cost of reading some bytes of a table's columns.
+func (r *Relation) readCost(used int64) float64 {
+	if r.Columnar {
+		return float64(used)
+	}
+	return float64(max(r.Bytes, used))
 }
 
 // sizeOf estimates the bytes in some of a table's columns.
@@ -84,13 +166,9 @@ func (r *Relation) sizeOf(columns []int) int64 {
 
 // cost returns the cost of a choice. Bytes are the sizes of the columns that the query uses.
 func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost float64) {
-	slots, largest := float64(max(s.fleet.Slots, 2)), slices.Index(bytes, slices.Max(bytes))
+	slots, largest := s.fleet.slots(), slices.Index(bytes, slices.Max(bytes))
 	for i, r := range tables {
-		used := float64(bytes[i])
-		read := max(float64(r.Bytes), used)
-		if r.Columnar {
-			read = used
-		}
+		used, read := float64(bytes[i]), r.readCost(bytes[i])
 		work, exchanged := workCost*used, (read+exchangeCost*used)/slots
 		key, divided := c.Tables[i]
 		if !divided && i != largest && bytes[i] > s.fleet.MemoryBytes { // a join builds on its smaller side

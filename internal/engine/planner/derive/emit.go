@@ -45,7 +45,7 @@ func (s *spreader) mark(query node, w way) {
 			typ := relations[c.Types[k].Table].Columns[c.Types[k].Index].GetType()
 			d.Mode, d.key = hashed, append(d.key, &pb.Column{Name: d.Columns[index].GetName(), Type: typ})
 		}
-		if d.Key = strings.Join(format.NamesOf(d.key), ", "); d.partial {
+		if d.Key = computedKeys.ReplaceAllString(strings.Join(format.NamesOf(d.key), ", "), "an expression"); d.partial {
 			d.Key = "the group key"
 		}
 		t["alias"], t["table_name"] = alias(t), s.standFor(d)

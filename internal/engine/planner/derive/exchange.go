@@ -64,13 +64,16 @@ func (s *spreader) exchange(ctx context.Context, query node) error {
 }
 
 // extracts returns the tables of a query that need a stage of their own, the smallest first. It moves their
-// conditions out of the query. Partials need no such stage, and get their key here.
+// conditions out of the query. Partials and tables that await a key need no such stage, and get their key here.
 func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extract, err error) {
 	for i, at := range find(query, isTable) {
 		d, divided := s.divided[tableName(at.node)]
 		switch table := s.relations[tableName(at.node)]; {
 		case d.Mode == hashed && d.partial:
 			s.hashBy(table, d.key, false)
+		case d.Mode == hashed && d.awaitsKey:
+			s.hashBy(table, d.key, d.alone)
+			table.awaitsKey = false
 		case d.Mode == hashed || !divided && !table.Whole:
 			extracts = append(extracts, &extract{division: d, ref: at.node, table: table, number: i, conditions: s.takeFilters(ctx, query, at, i)})
 		}

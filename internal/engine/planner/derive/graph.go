@@ -22,6 +22,12 @@ type Relation struct {
 
 	// partial means that its only reader is the next stage, which may still choose its key.
 	partial bool
+	// awaitsKey means that its only stage can still write the key of the first exchange that reads it.
+	awaitsKey bool
+	// For the result of a subjoin, share is the estimated share of its rows that filters have left. Origins has the
+	// height of the table from which each column comes, by its name in lower case.
+	share   float64
+	origins map[string]int64
 	// unkeyed is its first stage without a key.
 	unkeyed Stage
 }
@@ -70,6 +76,8 @@ type Stage struct {
 	PrefixLimit *int64
 	// RepeatedBytes is the size of the tables that each batch reads whole.
 	RepeatedBytes int64
+	// Oversized is the largest table that each batch reads whole, if these tables exceed a slot's memory.
+	Oversized *Relation
 	// Measure means that the later stages should be planned again if this one's output, together
 	// with that of earlier stages of the same table, is large.
 	Measure *Relation

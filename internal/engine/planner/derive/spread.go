@@ -17,7 +17,8 @@ import (
 //  1. WITH queries are inlined. Subqueries that aggregate, limit or unite become stages of their own,
 //     and their results become tables (subqueries.go).
 //  2. The rest is one SELECT with joins, windows and correlated subqueries. Package bound lists the
-//     valid ways to divide its tables, and the cheapest is taken (choose.go).
+//     valid ways to divide its tables, and the cheapest is taken (choose.go). If it needs several keys, parts of
+//     its joins are stored first (subjoins.go).
 //  3. Its own aggregates, DISTINCT, ORDER BY and LIMIT become partials and a merge, as in Derive. The
 //     merge is a query over the partials, and is spread in turn.
 //  4. A table that is divided by a key gets a stage that filters it and adds the key (exchange.go).
@@ -141,7 +142,7 @@ func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 		err = s.storeSubqueries(ctx, query)
 	}
 	for err == nil {
-		stage, cannot := s.divide(ctx, query)
+		stage, cannot := s.divideInSteps(ctx, query, written)
 		if _, ok := errors.AsType[unsplittable](cannot); !ok {
 			return stage, cannot
 		}
@@ -161,12 +162,20 @@ func (s *spreader) divide(ctx context.Context, query node) (*Stage, error) {
 		return nil, unsplittable("its tables are small")
 	}
 	ways, cannot := s.ways(ctx, query)
+	return s.followFirst(ctx, query, ways, cannot)
+}
+
+// followFirst plans a SELECT in the first of some ways that works. Cannot is the error if there are none.
+func (s *spreader) followFirst(ctx context.Context, query node, ways []way, cannot error) (*Stage, error) {
 	before, failed := len(s.stages), map[top]bool{}
 	for _, w := range ways {
 		if failed[w.top] {
 			continue
 		}
 		stage, err := s.follow(ctx, copyOf(query), w)
+		if err == nil && w.oversized != nil {
+			stage.Oversized = w.oversized
+		}
 		if _, ok := errors.AsType[unsplittable](err); !ok {
 			return stage, err
 		}

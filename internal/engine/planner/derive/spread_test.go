@@ -3,6 +3,7 @@
 package derive
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -62,7 +63,7 @@ func (f *fleet) derive(query string) *Derivation {
 
 func (f *fleet) spread(d *Derivation, on Fleet) ([]*Stage, string) {
 	f.t.Helper()
-	on.Slots, on.MemoryBytes, on.Prefix = 32, 1<<30, "__t"
+	on.Slots, on.MemoryBytes, on.Prefix = 32, cmp.Or(on.MemoryBytes, 1<<30), "__t"
 	stages, reason, err := d.Spread(f.t.Context(), f.db, f.tables, on)
 	if err != nil {
 		f.t.Fatalf("%s: %v", d.Whole, err)
@@ -79,6 +80,7 @@ func (f *fleet) everyWay(query string, partitions ...uint32) (plans int) {
 		f.t.Fatalf("%s: %v", query, err)
 	}
 	d := f.derive(query)
+	f.withoutBroadcasts(query, d, want)
 	for force := new(Force); plans == 0 || force.Next(); plans++ {
 		n := partitions[plans%len(partitions)]
 		stages, _ := f.spread(d, Fleet{Partitions: n, Once: len(query)%4 == 0, Force: force})
@@ -215,7 +217,7 @@ func TestSpreadShapes(t *testing.T) {
 		"SELECT c.id FROM c LEFT JOIN input USING (k)":                                       "split c; split input; hash(k) + hash(k)",
 		"SELECT k FROM input UNION SELECT k FROM b":                                          "split input; split b; split _; hash(the group key)",
 		"SELECT count(DISTINCT s) FROM input":                                                "split input; hash(the group key); split _; _; _",
-		"SELECT x, median(v) FROM (SELECT k % 7 AS x, v FROM input) GROUP BY x":              "split input; split _; hash(x)",
+		"SELECT x, median(v) FROM (SELECT k % 7 AS x, v FROM input) GROUP BY x":              "split input; hash(x)",
 		"SELECT median(v) FROM input":                                                        "input",
 		"SELECT rank() OVER (ORDER BY v) FROM input":                                         "input",
 		"SELECT max(s COLLATE NOCASE) FROM input":                                            "one batch: a collation can't be carried from batch to batch",

@@ -66,6 +66,7 @@ func (s *spreader) inline(ctx context.Context, query node, outer map[string]node
 			if err := s.store(ctx, body); err != nil {
 				return err
 			}
+			s.relations[tableName(child(body, "from_table"))].awaitsKey = false // another reader may see its order
 		}
 		scope[name] = child(entry, "value")
 	}
@@ -172,8 +173,13 @@ func (s *spreader) largeSubquery(ctx context.Context, query node) node {
 // isBare reports whether a query only passes columns of a table on.
 func isBare(query node) bool {
 	table := child(query, "from_table")
-	computes := slices.ContainsFunc(nodes(query, "select_list"), func(n node) bool { return !isColumns(n) })
+	computes := slices.ContainsFunc(nodes(query, "select_list"), func(n node) bool { return !isColumns(n) && !isPadding(n) })
 	return isTable(table) && !computes && encode(query) == encode(selectNode(list(query, "select_list"), table))
+}
+
+// isPadding reports whether an item of a SELECT is a NULL with a type, as readCopy writes it.
+func isPadding(item node) bool {
+	return class(item) == "CAST" && child(child(item, "child"), "value")["is_null"] == true
 }
 
 // isColumns reports whether an item of a SELECT only passes columns on.
@@ -183,23 +189,11 @@ func isColumns(item node) bool {
 
 // store plans a subquery as stages, and replaces it by the table of their outputs.
 func (s *spreader) store(ctx context.Context, query node) error {
-	columns, err := s.describe(ctx, query, nil)
+	r, err := s.storeUnmeasured(ctx, query)
 	if err != nil {
 		return err
 	}
-	if err := s.checkTyped(ctx, query, columns); err != nil {
-		return err
-	}
-	stages, bytes, err := s.branches(ctx, copyOf(query), columns)
-	if err != nil {
-		return err
-	}
-	r, err := s.carry(columns, stages...)
-	if err != nil {
-		return err
-	}
-	r.Bytes = bytes
-	if s.fleet.Measures && bytes > s.fleet.Large {
+	if s.fleet.Measures && r.Bytes > s.fleet.Large {
 		if plan, err := s.boundPlan(ctx, query); err == nil && plan.Reduces() {
 			r.Bytes = s.measure(r)
 		}
@@ -208,8 +202,32 @@ func (s *spreader) store(ctx context.Context, query node) error {
 	return nil
 }
 
+// storeUnmeasured plans a subquery as stages, and returns the table of their outputs.
+func (s *spreader) storeUnmeasured(ctx context.Context, query node) (*Relation, error) {
+	columns, err := s.describe(ctx, query, nil)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkTyped(ctx, query, columns); err != nil {
+		return nil, err
+	}
+	stages, bytes, err := s.branches(ctx, copyOf(query), columns)
+	if err != nil {
+		return nil, err
+	}
+	r, err := s.carry(columns, stages...)
+	if err != nil {
+		return nil, err
+	}
+	r.Bytes, r.awaitsKey = bytes, len(stages) == 1
+	return r, nil
+}
+
 // measure returns the measured size of a table; 0 if its stages have not run yet.
 func (s *spreader) measure(r *Relation) int64 {
+	for _, table := range s.relations {
+		table.awaitsKey = false // the stages so far must not depend on the size
+	}
 	earlier := 0
 	for _, stage := range s.stages {
 		if stage.Measure != nil {

@@ -1,0 +1,151 @@
+package bound
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Inner joins, filters, and joins that decide each left row on its own give the same rows in any order. So
+// the meaning of their rows is a sorted list of terms: one for each input, condition and such left join.
+
+// SameJoined is Same for plans that may join and filter in different orders. Tables has, for each table of the
+// other plan, its number in this plan. Two equal lists of constants are not told apart.
+func (p *Plan) SameJoined(other *Plan, tables []int) bool {
+	own, others := p.joinedMeanings(func(i int) int { return i }), other.joinedMeanings(func(i int) int { return tables[i] })
+	return own.ofRows(p.root) == others.ofRows(other.root) && slices.Equal(own.ofColumns(p.root.out), others.ofColumns(other.root.out))
+}
+
+// joinedMeanings returns meanings that ignore the order of joins.
+func (p *Plan) joinedMeanings(number func(table int) int) *meanings {
+	m := p.meanings()
+	m.anyOrder = true
+	var visit func(o *operator, outer []meaning) // outer are the values that a correlated subquery reads
+	visit = func(o *operator, outer []meaning) {
+		switch {
+		case o.table >= 0:
+			m.rows[o] = digest("table", number(o.table))
+		case len(o.children) == 0:
+			m.rows[o] = digest(o.name, o.node["name"], m.ofValue(o.node["parameters"], nil))
+		}
+		if o.name == "DELIM_GET" && len(outer) == len(o.out) {
+			for i, id := range o.out {
+				m.columns[id] = outer[i]
+			}
+		}
+		for i, child := range o.children {
+			if o.name == "DELIM_JOIN" && i == 1 {
+				outer = m.ofColumns(columnsIn(objects(o.node, outerValues), o.in))
+			}
+			visit(child, outer)
+		}
+	}
+	visit(p.root, nil)
+	return m
+}
+
+// commutes reports whether an operator can change places with others of its kind.
+func (o *operator) commutes() bool {
+	joins := strings.HasSuffix(o.name, "_JOIN") && o.combines != fullJoin && len(o.groups) == 0
+	return joins || o.name == "FILTER" || o.name == "CROSS_PRODUCT"
+}
+
+// terms returns the terms of an operator's rows.
+func (m *meanings) terms(o *operator) (terms []meaning) {
+	switch {
+	case o.name == projection || o.name == window:
+		return m.terms(o.children[0])
+	case !o.commutes():
+		return []meaning{m.ofRows(o)}
+	case o.combines == leftJoin:
+		return append(m.terms(o.children[0]), m.ofMaker(o))
+	}
+	for _, child := range o.children {
+		terms = append(terms, m.terms(child)...)
+	}
+	return append(terms, m.ofConditions(o)...)
+}
+
+// ofMaker returns the meaning of an operator to the columns that it makes.
+func (m *meanings) ofMaker(o *operator) meaning {
+	if !m.anyOrder || !o.commutes() {
+		return m.ofRows(o)
+	}
+	return digest(o.name, o.node["join_type"], m.ofRows(o.children[1]), m.ofConditions(o))
+}
+
+// ofConditions returns the sorted meanings of the conditions of a filter or a join.
+func (m *meanings) ofConditions(o *operator) (list []meaning) {
+	var add func(conditions ...object)
+	add = func(conditions ...object) {
+		for _, e := range conditions {
+			switch {
+			case text(e, "type") == "CONJUNCTION_AND":
+				add(objects(e, "children")...)
+			case text(e, "expression_class") == "BOUND_COMPARISON":
+				list = append(list, compared(text(e, "type"), m.ofValue(e["left"], o.in), m.ofValue(e["right"], o.in))...)
+			case e != nil:
+				list = append(list, m.ofValue(e, o.in))
+			}
+		}
+	}
+	add(append(objects(o.node, "expressions"), field(o.node, "condition"), field(o.node, "predicate"))...)
+	for _, e := range objects(o.node, "conditions") {
+		list = append(list, compared(text(e, "comparison"), m.ofValue(e["left"], o.children[0].out), m.ofValue(e["right"], o.children[1].out))...)
+	}
+	slices.Sort(list)
+	return list
+}
+
+// compared returns the meaning of a comparison, whichever side is written first; none if it is always true.
+func compared(kind string, left, right meaning) []meaning {
+	switch {
+	case kind == "COMPARE_NOT_DISTINCT_FROM" && left == right:
+		return nil
+	case strings.Contains(kind, "GREATER"):
+		kind, left, right = strings.Replace(kind, "GREATER", "LESS", 1), right, left
+	case !strings.Contains(kind, "LESS"):
+		left, right = min(left, right), max(left, right)
+	}
+	return []meaning{digest(kind, left, right)}
+}
+
+// Groupings counts the operators of a plan that need several rows at once, other than joins.
+func (p *Plan) Groupings() (n int) {
+	p.root.each(func(o *operator) { n += min(len(o.groups), 1) })
+	return n
+}
+
+// implied returns the equalities between columns that hold wherever a condition is true, as in all parts of an OR.
+func (m *meanings) implied(e object, in []columnID) (found []object) {
+	id := func(e object) meaning {
+		return compared("COMPARE_EQUAL", m.ofValue(e["left"], in), m.ofValue(e["right"], in))[0]
+	}
+	switch text(e, "type") {
+	case "COMPARE_EQUAL":
+		if len(referencesIn(e["left"], in)) > 0 && len(referencesIn(e["right"], in)) > 0 {
+			found = []object{e}
+		}
+	case "CONJUNCTION_AND":
+		for _, part := range objects(e, "children") {
+			found = append(found, m.implied(part, in)...)
+		}
+	case "CONJUNCTION_OR":
+		for i, part := range objects(e, "children") {
+			own := m.implied(part, in)
+			found = slices.DeleteFunc(own, func(a object) bool {
+				return i > 0 && !slices.ContainsFunc(found, func(b object) bool { return id(a) == id(b) })
+			})
+		}
+	}
+	return found
+}
+
+// readImplied notes the equalities that a condition implies.
+func (p *Plan) readImplied(o *operator, condition object, in []columnID) {
+	m := p.meanings()
+	for _, id := range in {
+		m.columns[id] = meaning(strconv.Itoa(int(id))) // two columns of random() differ
+	}
+	p.filter(o, m.implied(condition, in), in)
+}

@@ -1,0 +1,189 @@
+package derive
+
+import (
+	"cmp"
+	"slices"
+)
+
+// The order of joins is greedy, and needs no statistics. A key has at most as many values as the smaller of
+// its two tables has rows. Only the joins of a maximum spanning tree by that number are taken, since a join
+// on a key with few values may multiply the rows. Of these, the one with the smallest result goes first.
+
+// filterShare is the share of a table's rows that its conditions are assumed to keep. It affects only the
+// order of joins: a broadcast never relies on it.
+const filterShare = 0.2
+
+// edge is an equality between two tables of a SELECT.
+type edge struct {
+	tables [2]string
+	keys   [2]string // canonical
+	// fewer and more are the heights of the tables from which its two sides come.
+	fewer, more int64
+}
+
+// joinGraph has the estimates for the tables of a SELECT.
+type joinGraph struct {
+	*joined
+	tree   []edge
+	large  map[string]bool
+	height map[string]int64
+	share  map[string]float64 // of its rows that are left
+}
+
+// heightOf returns the size of one column of the longest table in a query, which stands for its number of rows.
+func (s *spreader) heightOf(query node) (height int64) {
+	for _, t := range tablesBelow(query) {
+		height = max(height, s.relations[tableName(t)].sizeOf(nil))
+	}
+	return height
+}
+
+// originOf returns the height of the table from which an expression's values come.
+func (s *spreader) originOf(j *joined, e node) (height int64) {
+	for n := range objects(e) {
+		ref := j.refs[j.tableOf(n)]
+		for _, t := range tablesBelow(ref) {
+			height = max(height, cmp.Or(s.relations[tableName(t)].origins[fold(names(n)[1])], s.heightOf(t)))
+		}
+	}
+	return height
+}
+
+// graphOf estimates the tables of a SELECT. Bytes has the sizes of the numbered tables. The smallest tables
+// that fit in a limit together can be broadcast, and the others are large.
+func (s *spreader) graphOf(j *joined, bytes []int64, limit int64) *joinGraph {
+	g := &joinGraph{j, s.spanningTree(j), map[string]bool{}, map[string]int64{}, map[string]float64{}}
+	sizes := map[string]int64{}
+	for name, ref := range j.refs {
+		g.height[name], g.share[name] = s.heightOf(ref), 1
+		for _, t := range tablesBelow(ref) {
+			sizes[name] += bytes[number(t[tableNumber])]
+			g.share[name] *= cmp.Or(s.relations[tableName(t)].share, 1)
+		}
+		filters := func(c node) bool { return j.isOver(c, []string{name}) && !s.readsLarge(c) }
+		if slices.ContainsFunc(whereOf(j.query), filters) || anywhere(ref, func(n node) bool { return n["where_clause"] != nil }) {
+			g.share[name] *= filterShare
+		}
+	}
+	for _, name := range slices.SortedStableFunc(slices.Values(j.tables), func(a, b string) int { return cmp.Compare(sizes[a], sizes[b]) }) {
+		limit -= sizes[name]
+		g.large[name] = limit < 0
+	}
+	return g
+}
+
+// spanningTree returns the edges that connect a SELECT's tables by the keys with the most values.
+func (s *spreader) spanningTree(j *joined) (tree []edge) {
+	conditions := whereOf(j.query)
+	walk(j.query["from_table"], func(n node) bool {
+		conditions = append(conditions, conjuncts(child(n, "condition"))...)
+		return kind(n) == "JOIN"
+	})
+	var edges []edge
+	for _, c := range equalitiesIn(conjunction(conditions)) {
+		left, right := child(c, "left"), child(c, "right")
+		if a, b := j.named(left), j.named(right); len(a) == 1 && len(b) == 1 {
+			l, r := s.originOf(j, left), s.originOf(j, right)
+			edges = append(edges, edge{[2]string{a[0], b[0]}, [2]string{canonical(left), canonical(right)}, min(l, r), max(l, r)})
+		}
+	}
+	slices.SortStableFunc(edges, func(a, b edge) int { return cmp.Or(cmp.Compare(b.fewer, a.fewer), cmp.Compare(b.more, a.more)) })
+	for _, e := range edges {
+		if !slices.Contains(reached(tree, e.tables[:1], func(string) bool { return true }), e.tables[1]) {
+			tree = append(tree, e)
+		}
+	}
+	return tree
+}
+
+// equalitiesIn returns the equalities without a subquery that hold wherever a condition is true.
+func equalitiesIn(condition node) (found []node) {
+	if isEquality(condition) && !anywhere(condition, isClass("SUBQUERY")) {
+		return []node{condition}
+	} else if class(condition) != "CONJUNCTION" {
+		return nil
+	}
+	for i, part := range nodes(condition, "children") {
+		own := equalitiesIn(part)
+		if i == 0 || kind(condition) == "CONJUNCTION_AND" {
+			found = append(found, own...)
+			continue
+		}
+		found = slices.DeleteFunc(found, func(a node) bool {
+			return !slices.ContainsFunc(own, func(b node) bool { return canonical(a) == canonical(b) })
+		})
+	}
+	return found
+}
+
+// reached returns some tables, and all that edges connect with them through accepted tables.
+func reached(edges []edge, from []string, accept func(table string) bool) []string {
+	tables := slices.Clone(from)
+	for i := 0; i < len(tables); i++ {
+		for _, e := range edges {
+			if at := slices.Index(e.tables[:], tables[i]); at >= 0 && accept(e.tables[1-at]) && !slices.Contains(tables, e.tables[1-at]) {
+				tables = append(tables, e.tables[1-at])
+			}
+		}
+	}
+	return tables
+}
+
+// around returns the subjoin of some large tables. It has the tables that they need, and the small tables that
+// filter them or lead to other large tables.
+func (g *joinGraph) around(core ...string) subjoin {
+	tables := slices.Clone(core)
+	small := func(name string) bool { return !g.large[name] }
+	for _, name := range reached(g.tree, core, small)[len(core):] {
+		branch := reached(g.tree, []string{name}, func(other string) bool { return !slices.Contains(tables, other) })
+		if slices.ContainsFunc(branch, func(t string) bool { return g.large[t] || g.share[t] < 1 }) {
+			tables = append(tables, name)
+		}
+	}
+	for i := 0; i < len(tables); i++ {
+		for _, name := range g.needs[tables[i]] {
+			if !slices.Contains(tables, name) {
+				tables = append(tables, name)
+			}
+		}
+	}
+	return subjoin{tables: slices.DeleteFunc(slices.Clone(g.tables), func(t string) bool { return !slices.Contains(tables, t) })}
+}
+
+// estimate returns the height of a subjoin without its filters, and the share of the rows that these keep.
+func (g *joinGraph) estimate(part subjoin) (height int64, share float64) {
+	share = 1
+	for _, name := range part.tables {
+		height, share = max(height, g.height[name]), share*g.share[name]
+	}
+	return height, share
+}
+
+// subjoins returns the parts of the FROM that could go first, the best one first: large tables with a common
+// key, then pairs, then single ones, and then the sides of outer joins.
+func (g *joinGraph) subjoins() (parts []subjoin) {
+	isLarge := func(name string) bool { return g.large[name] }
+	var pairs []subjoin
+	for _, e := range g.tree {
+		if isLarge(e.tables[0]) && isLarge(e.tables[1]) {
+			sameKey := slices.DeleteFunc(slices.Clone(g.tree), func(other edge) bool {
+				return !slices.Contains(e.keys[:], other.keys[0]) && !slices.Contains(e.keys[:], other.keys[1])
+			})
+			parts, pairs = append(parts, g.around(reached(sameKey, e.tables[:], isLarge)...)), append(pairs, g.around(e.tables[:]...))
+		}
+	}
+	size := func(part subjoin) float64 {
+		height, share := g.estimate(part)
+		return float64(height) * share
+	}
+	slices.SortStableFunc(parts, func(a, b subjoin) int { return cmp.Compare(size(a), size(b)) })
+	parts = append(parts, pairs...)
+	for _, name := range g.tables {
+		if isLarge(name) {
+			parts = append(parts, g.around(name))
+		}
+	}
+	return slices.DeleteFunc(append(parts, g.sides...), func(part subjoin) bool {
+		return len(part.tables) == len(g.tables) || !slices.ContainsFunc(part.tables, isLarge)
+	})
+}

@@ -1,0 +1,247 @@
+package derive
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+)
+
+// One stage has one key. A query that needs several stores a part of a FROM first, with the conditions on it and
+// the keys that the rest computes from it. The rest is then planned in the same way. The part is written as a
+// subquery (joined.go), and is used only if the query's bound plan keeps its meaning.
+
+// tableNumber is the field in which a table keeps its number in the bound plan while it moves.
+const tableNumber = "query_location"
+
+// divideInSteps is divide for a query that may need several keys. It fails if the largeSubquery of the query as
+// it is written should be stored first.
+func (s *spreader) divideInSteps(ctx context.Context, query, written node) (*Stage, error) {
+	if !s.readsLarge(query) {
+		return s.divide(ctx, query)
+	}
+	ways, cannot := s.ways(ctx, query)
+	heavy := slices.IndexFunc(ways, func(w way) bool { return w.heavy })
+	if heavy < 0 || s.fleet.Force != nil {
+		heavy = len(ways)
+	}
+	stage, cannot := s.followFirst(ctx, query, ways[:heavy], cannot)
+	if _, ok := errors.AsType[unsplittable](cannot); !ok {
+		return stage, cannot
+	}
+	before := len(s.stages)
+	if rest := s.storeSubjoin(ctx, query); rest != nil {
+		if stage, err := s.planAs(ctx, rest, query); err == nil {
+			return stage, nil
+		}
+	}
+	s.stages = s.stages[:before]
+	if heavy < len(ways) && ways[heavy].oversized != nil && s.largeSubquery(ctx, written) != nil {
+		return nil, cannot
+	}
+	return s.followFirst(ctx, query, ways[heavy:], cannot)
+}
+
+// planAs plans a rewritten query, with the column names of the written one.
+func (s *spreader) planAs(ctx context.Context, query, written node) (*Stage, error) {
+	columns, err := s.describe(ctx, written, nil)
+	if err != nil {
+		return nil, err
+	}
+	stage, err := s.plan(ctx, query)
+	if err == nil {
+		stage.give(columns)
+	}
+	return stage, err
+}
+
+// rewriting is a copy of a query that is changed in place, and the plan of the original.
+type rewriting struct {
+	*spreader
+	root     node
+	original *bound.Plan
+	bytes    []int64 // of each table's columns that the query uses
+}
+
+// storeSubjoin adds the stages for a part of a query, and returns the rest; nil if no part helps.
+func (s *spreader) storeSubjoin(ctx context.Context, query node) node {
+	plan, err := s.boundPlan(ctx, query)
+	if err != nil {
+		return nil
+	}
+	tables, bytes := s.sizes(query, plan)
+	if !s.needsSteps(tables, bytes) {
+		return nil
+	}
+	r := &rewriting{s, copyOf(query), plan, bytes}
+	for i, t := range tablesBelow(r.root) {
+		t[tableNumber] = i
+	}
+	graphs := r.graphs(ctx, r.root)
+	for _, parts := range []func(*joinGraph) []subjoin{s.wholeJoins, (*joinGraph).subjoins} {
+		for _, g := range graphs {
+			if slices.ContainsFunc(parts(g), func(part subjoin) bool { return r.storePart(ctx, g, part) }) {
+				return r.root
+			}
+		}
+	}
+	return nil
+}
+
+// replace overwrites a node, unless that changes the query's meaning.
+func (r *rewriting) replace(ctx context.Context, n, with node) bool {
+	written := maps.Clone(n)
+	overwrite(n, with)
+	var numbers []int
+	for _, t := range tablesBelow(r.root) {
+		numbers = append(numbers, number(t[tableNumber]))
+	}
+	plan, err := r.boundPlan(ctx, r.root)
+	same := err == nil && r.original.SameJoined(plan, numbers)
+	if !same {
+		overwrite(n, written)
+	}
+	return same
+}
+
+// graphs qualifies the SELECTs over large tables in a query, and returns their graphs, the outermost first.
+func (r *rewriting) graphs(ctx context.Context, query node) (graphs []*joinGraph) {
+	if !r.readsLarge(query) || isBare(query) {
+		return nil
+	}
+	if len(tablesBelow(child(query, "from_table"))) > 0 {
+		if j := r.readJoins(ctx, copyOf(query)); r.replace(ctx, query, j.query) {
+			j.query = query
+			r.pushFilters(ctx, j)
+			j.groupKeys = r.groupKeys(ctx, query)
+			graphs = append(graphs, r.graphOf(j, r.bytes, r.broadcastLimit(r.bytes)))
+		}
+	}
+	for _, sub := range subqueriesOf(query) {
+		graphs = append(graphs, r.graphs(ctx, sub)...)
+	}
+	return graphs
+}
+
+// pushFilters moves the conditions on a subquery in FROM into that subquery, and so before its exchanges.
+func (r *rewriting) pushFilters(ctx context.Context, j *joined) {
+	for _, name := range j.tables {
+		sub := child(child(j.refs[name], "subquery"), "node")
+		moves := func(c node) bool { return j.isOver(c, []string{name}) && !r.readsLarge(c) }
+		conditions := whereOf(j.query)
+		if kind(sub) != "SELECT_NODE" || !slices.ContainsFunc(conditions, moves) {
+			continue
+		}
+		filtered := copyOf(sub)
+		r.qualify(ctx, filtered)
+		items := nodes(filtered, "select_list")
+		substitute := func(n node) (node, bool) {
+			if j.tableOf(n) == name && len(items) == len(j.columns[name]) {
+				return aliased(copyOf(items[slices.Index(j.columns[name], names(n)[1])]), n["alias"]), true
+			}
+			return n, false
+		}
+		var rest []node
+		for _, c := range conditions {
+			if inner := rewriteNode(copyOf(c), substitute); moves(c) && !anywhere(inner, isVolatile) {
+				setWhere(filtered, append(whereOf(filtered), inner))
+			} else {
+				rest = append(rest, c)
+			}
+		}
+		if setWhere(j.query, rest); !r.replace(ctx, sub, filtered) {
+			setWhere(j.query, conditions)
+		}
+	}
+}
+
+// wholeJoins returns the subjoins that have all tables of a SELECT: with all of its large subqueries in WHERE,
+// with one subquery, and with none.
+func (s *spreader) wholeJoins(g *joinGraph) (parts []subjoin) {
+	var tests []int
+	for i, c := range whereOf(g.query) {
+		if s.readsLarge(c) {
+			tests, parts = append(tests, i), append(parts, subjoin{tables: g.tables, tests: []int{i}})
+		}
+	}
+	if len(tests) > 1 {
+		parts = slices.Insert(parts, 0, subjoin{tables: g.tables, tests: tests})
+	}
+	alternatives := slices.DeleteFunc(whereOf(g.query), func(c node) bool { return kind(c) != "CONJUNCTION_OR" })
+	walkHere([]any{g.query["select_list"], listOf(alternatives)}, func(n node) bool {
+		if class(n) == "SUBQUERY" && s.readsLarge(n) && g.isOver(n, g.tables) {
+			parts = append(parts, subjoin{tables: g.tables, value: n})
+		}
+		return true
+	})
+	return append(parts, subjoin{tables: g.tables})
+}
+
+// storePart stores a subjoin, and makes the query read it. It changes nothing if that is wrong or useless.
+func (r *rewriting) storePart(ctx context.Context, g *joinGraph, part subjoin) bool {
+	written, before := maps.Clone(g.query), len(r.stages)
+	for _, place := range part.tables {
+		outer, inner, computes := r.nest(g.joined, part, place)
+		if !computes && !isWorthStoring(inner) {
+			return false
+		}
+		if !r.replace(ctx, g.query, outer) {
+			continue
+		}
+		if r.storeUsed(ctx, g, part, inner) == nil {
+			return true
+		}
+		overwrite(g.query, written)
+		r.stages = r.stages[:before]
+		break
+	}
+	return false
+}
+
+// isWorthStoring reports whether a subjoin does more than filter a table, which each exchange does anyway.
+func isWorthStoring(inner node) bool {
+	from := child(inner, "from_table")
+	return len(tablesBelow(inner)) > 1 || !isTable(from) && !isBare(child(child(from, "subquery"), "node"))
+}
+
+// storeUsed is store for the subquery of a subjoin. It stores only the columns that the query uses.
+func (r *rewriting) storeUsed(ctx context.Context, g *joinGraph, part subjoin, inner node) error {
+	columns, err := r.describe(ctx, inner, nil)
+	if err != nil {
+		return err
+	}
+	ref := find(r.root, func(n node) bool { return sameNode(n, inner) })[0].parent.parent.node
+	wide := &Relation{Name: r.newName(), Columns: columns}
+	r.relations[wide.Name] = wide
+	overwrite(ref, tableRef(wide.Name, alias(ref)))
+	rest, err := r.boundPlan(ctx, r.root)
+	if err != nil {
+		return err
+	}
+	used := rest.Uses().Read(slices.IndexFunc(tablesBelow(r.root), func(t node) bool { return sameNode(t, ref) }))
+	var items []any
+	origins := map[string]int64{}
+	for i, item := range nodes(inner, "select_list") {
+		if slices.Contains(used, i) || i == 0 && len(used) == 0 {
+			items, origins[lower(item, "alias")] = append(items, item), r.originOf(g.joined, item)
+		}
+	}
+	inner["select_list"] = items
+	isAll := len(tablesBelow(r.root)) == 1 && rest.Groupings() == 0
+	if isAll || len(part.tables) == len(g.tables) && !r.isLight(ctx, inner) {
+		return unsplittable("the part is no easier to divide than the query")
+	}
+	stored, err := r.storeUnmeasured(ctx, inner)
+	if err != nil {
+		return err
+	}
+	height, share := g.estimate(part)
+	stored.Bytes, stored.share, stored.origins = height*int64(len(items)), share, origins
+	if len(items) == len(columns) {
+		ref["table_name"] = stored.Name
+		return nil
+	}
+	return r.readCopy(ctx, ref, wide, stored.Name)
+}

@@ -108,7 +108,10 @@ var joinGrammar = grammar{
 	"third": {"c.n = a.n", "c.n = b.n", "c.id = b.n", "c.k = a.k AND c.n = b.n", "c.n IS NOT DISTINCT FROM b.n", "c.n = coalesce(a.n, b.n)"},
 	"where": {"", "", "", "WHERE b.id IS NULL", "WHERE a.n > 0", "WHERE a.k IS DISTINCT FROM b.k"},
 	"by":    {"a.n", "b.n", "a.k", "b.d", "coalesce(a.n, b.n)"},
-	"total": {"count(*)", "count(b.id)", "sum(a.id % 100)", "count(DISTINCT b.k)", "count(DISTINCT a.n)", "max(b.n)", "median(b.id % 100)"},
+	"total": {
+		"count(*)", "count(b.id)", "sum(a.id % 100)", "count(DISTINCT b.k)", "count(DISTINCT a.n)", "max(b.n)", "median(b.id % 100)",
+		"count(DISTINCT b.n) FILTER (a.id % 2 = 0)", "approx_count_distinct(a.k)",
+	},
 
 	"pairs": {
 		"SELECT a.*, b.id AS bid, b.n AS bn FROM <A> a <join> <B> b ON <on> <where>",
@@ -163,6 +166,7 @@ var joinGrammar = grammar{
 	"window": {
 		"SELECT a.*, <function> OVER (<over> ORDER BY id, n, k, d) AS w FROM <A> a",
 		"SELECT a.*, rank() OVER (<over> ORDER BY n) AS w, count(*) OVER (<over>) AS c FROM <A> a",
+		"SELECT n, k, d, sum(count(*)) OVER (<over>) AS w, rank() OVER (<over> ORDER BY max(id)) AS r FROM <A> a GROUP BY n, k, d",
 		"SELECT a.id, b.n FROM (FROM $A QUALIFY row_number() OVER (<over> ORDER BY id, n, k, d) <= 2) a <join> <B> b ON <on>",
 	},
 	"groups": {
@@ -225,7 +229,7 @@ func (t table) join(r *rand.Rand, tables []NamedTable) Step {
 	}
 	query = strings.NewReplacer("$A", relations[0], "$B", relations[1], "$C", relations[2]).Replace(query)
 	if r.IntN(3) == 0 {
-		return sql(query+" ORDER BY ALL"+pick(r, "", " DESC", " NULLS FIRST", " LIMIT 7", " DESC LIMIT 40 OFFSET 2"), Sets)
+		return sql(query+" ORDER BY ALL"+pick(r, "", " DESC", " NULLS FIRST", " LIMIT 7", " DESC LIMIT 40 OFFSET 2", " LIMIT 100000000 OFFSET 3"), Sets)
 	}
 	return sql(query, Loses)
 }

@@ -2,6 +2,7 @@ package derive
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 )
 
@@ -32,6 +33,25 @@ func (a *aggregate) call(function, args string) string {
 	}
 	return fmt.Sprintf("%s(%s) FILTER (WHERE %s)", function, args, a.filter)
 }
+
+// where returns the aggregate with a further condition in its filter.
+func (a *aggregate) where(condition string) *aggregate {
+	narrower := *a
+	if narrower.filter = condition; a.filter != "" {
+		narrower.filter = fmt.Sprintf("(%s) AND (%s)", a.filter, condition)
+	}
+	return &narrower
+}
+
+// withoutNulls returns the aggregate over the rows in which its first argument has a value.
+func (a *aggregate) withoutNulls() *aggregate { return a.where("(" + a.args[0] + ") IS NOT NULL") }
+
+// combinesList reports whether an aggregate's parts are combined through a list of them. Neither the order of
+// that list nor its NULLs matter.
+func (a *aggregate) combinesList() bool { return a.name == sketched || moments[a.name].name != "" }
+
+// partName matches the name of a part, which is an aggregate's argument when a merge is split in turn.
+var partName = regexp.MustCompile(`^__p\d+$`)
 
 // combinable are the aggregates that also combine their own results.
 var combinable = map[string]bool{
@@ -67,7 +87,7 @@ var distinctable = map[string]bool{
 
 // idempotent are the aggregates that ignore repeated values.
 var idempotent = map[string]bool{
-	"min": true, "max": true, "bool_and": true, "bool_or": true, "bit_and": true, "bit_or": true,
+	"min": true, "max": true, "bool_and": true, "bool_or": true, "bit_and": true, "bit_or": true, sketched: true,
 }
 
 // parts collects the columns of a partial; equal ones are kept once.
@@ -112,6 +132,10 @@ func (p *parts) takeApart(a *aggregate) error {
 		a.final = p.add(a.call(name, strings.Join(a.args, ", ")), "bit_or(%s)", "")
 	case moments[name].name != "" && one:
 		p.takeMoments(a)
+	case name == sketched && one:
+		p.takeSketch(a)
+	case name == "list" && one && partName.MatchString(a.args[0]): // see combinesList
+		a.final = p.add(a.withoutNulls().call(name, a.args[0]), "flatten(list(%s))", "")
 	case extremeBy[name] != "" && len(a.args) == 2:
 		p.takeExtremeBy(a, extremeBy[name])
 	default:
@@ -140,11 +164,7 @@ var extremeBy = map[string]string{"arg_min": "min", "argmin": "min", "min_by": "
 // takeExtremeBy carries the value and its key. DuckDB ignores rows in which either is NULL. Of
 // equal keys it keeps the first, and so does the merge.
 func (p *parts) takeExtremeBy(a *aggregate, extreme string) {
-	valued := aggregate{filter: fmt.Sprintf("(%s) IS NOT NULL", a.args[0])}
-	if a.filter != "" {
-		valued.filter = fmt.Sprintf("(%s) AND (%s)", a.filter, valued.filter)
-	}
-	by := p.add(valued.call(extreme, a.args[1]), extreme+"(%s)", "")
+	by := p.add(a.withoutNulls().call(extreme, a.args[1]), extreme+"(%s)", "")
 	a.final = p.add(a.call("arg_"+extreme, strings.Join(a.args, ", ")), fmt.Sprintf("arg_%s(%%s, %s)", extreme, by), "")
 }
 

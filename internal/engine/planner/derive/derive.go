@@ -22,6 +22,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
 // Querier runs queries in DuckDB. Its methods are those of duckdb.DB.
@@ -127,9 +128,11 @@ type merging struct {
 	nested bool
 	// fewRows means that a partial has one row, or a LIMIT.
 	fewRows bool
-	// sortKey has the terms of ORDER BY if the merge only sorts, and sortShown the user's names in them.
+	// sortKey has the terms of ORDER BY if the merge only sorts and limits, and sortShown the user's names in them.
 	sortKey   []sortTerm
 	sortShown string
+	// limits has the LIMIT and OFFSET of such a merge.
+	limits bound.Modifiers
 }
 
 // MergesRows reports whether the partials of a PartialMerge can have as many rows as the input.

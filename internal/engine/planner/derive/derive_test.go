@@ -50,7 +50,7 @@ func TestKinds(t *testing.T) {
 		"SELECT a FROM input LIMIT 10%":                                                                      "one batch: a LIMIT in percent needs all records at once",
 		"SELECT x.a FROM input x JOIN input y USING (id)":                                                    "one batch: the query reads input more than once",
 		"SELECT count(DISTINCT a), count(DISTINCT k) FROM input":                                             "one batch: distinct values of several expressions need all records at once",
-		"SELECT count(DISTINCT a) FILTER (WHERE bo) FROM input":                                              "one batch: a filtered aggregate of distinct values needs all records at once",
+		"SELECT count(DISTINCT a) FILTER (WHERE bo) FROM input":                                              "partial+merge",
 		"SELECT avg(iv) FROM input":                                                                          "one batch: an average of INTERVAL needs all records at once",
 		"SELECT avg(dt) FROM input":                                                                          "one batch: an average of DATE needs all records at once",
 		"SELECT sum(random()) FROM input":                                                                    "one batch: random returns a different value on each call",

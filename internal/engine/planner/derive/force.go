@@ -46,6 +46,23 @@ func (f *Force) skip(ctx context.Context, q Querier, query node, ways []way) []w
 	return ways[first:]
 }
 
+// tries reports whether a feature takes its way for large data. That way runs once, and then the usual one.
+func (f *Force) tries(feature string) bool {
+	if f.ran[feature] {
+		return false
+	}
+	if f.ran == nil {
+		f.ran = map[string]bool{}
+	}
+	large := "large " + feature
+	if f.ran[large] {
+		f.latest = append(f.latest, feature)
+		return false
+	}
+	f.ran[feature], f.latest = false, append(f.latest, large)
+	return true
+}
+
 // Next notes that the latest plan has run, and reports whether another plan may have a new way.
 func (f *Force) Next() bool {
 	for _, name := range f.latest {

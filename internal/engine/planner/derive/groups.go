@@ -29,8 +29,9 @@ type grouping struct {
 	aggregates []*aggregate   // each once
 	found      map[string]int // indexes in aggregates, by canonical text
 
-	parts    parts
-	distinct *aggregate // whose argument's distinct values the partials carry; may be nil
+	parts  parts
+	values []distinctValue
+	copies bool // the partial copies each record, as values.go explains
 
 	// Partials group by all keys, and only the merge has these. The numbers are indexes in keys.
 	sets      [][]int  // the grouping sets; nil for a plain GROUP BY
@@ -57,22 +58,28 @@ func (d *deriver) newGrouping(ctx context.Context, s *spot) (*grouping, error) {
 
 // splitGroups splits a SELECT that aggregates.
 func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column) (*Derivation, error) {
-	m, err := s.bound.Modifiers()
-	if err := cmp.Or(because(err), d.checkGroups(s, len(results))); err != nil {
-		return nil, err
-	}
-	g, err := d.newGrouping(ctx, s)
+	g, top, err := d.separateGroups(ctx, s, results)
 	if err != nil {
-		return nil, err
-	}
-	top := g.rewriteSelect(results, m.Orders)
-	if err := g.confirm(ctx, top); err != nil {
 		return nil, err
 	}
 	if err := g.takeAllApart(ctx); err != nil {
 		return nil, err
 	}
 	return g.queries(ctx, top)
+}
+
+// separateGroups does steps 1 and 2. It returns the SELECT over the keys and aggregates, without a FROM.
+func (d *deriver) separateGroups(ctx context.Context, s *spot, results []*pb.Column) (*grouping, node, error) {
+	m, err := s.bound.Modifiers()
+	if err := cmp.Or(because(err), d.checkGroups(s, len(results))); err != nil {
+		return nil, nil, err
+	}
+	g, err := d.newGrouping(ctx, s)
+	if err != nil {
+		return nil, nil, err
+	}
+	top := g.rewriteSelect(results, m.Orders)
+	return g, top, g.confirm(ctx, top)
 }
 
 // checkGroups returns why a SELECT that aggregates can't be split; nil if it may be.

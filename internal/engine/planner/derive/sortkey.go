@@ -59,7 +59,10 @@ func (r *Relation) canSortBy(terms []sortTerm) bool {
 }
 
 // sortBy makes a table's stage write each row's sort key.
-func (r *Relation) sortBy(terms []sortTerm) {
+func (r *Relation) sortBy(terms []sortTerm) { r.keyBy(r.sortKey(terms), "BLOB") }
+
+// sortKey returns an expression for a row's sort key.
+func (r *Relation) sortKey(terms []sortTerm) string {
 	var arguments []string
 	for _, t := range terms {
 		value, order, nulls := r.restored(t.column), "ASC", "NULLS LAST"
@@ -74,7 +77,7 @@ func (r *Relation) sortBy(terms []sortTerm) {
 		}
 		arguments = append(arguments, value, quoteText(order+" "+nulls))
 	}
-	r.keyBy(SortKey(arguments...), "BLOB")
+	return SortKey(arguments...)
 }
 
 // SortKey returns an expression for a BLOB that sorts like some values. The arguments are pairs of a

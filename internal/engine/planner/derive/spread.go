@@ -139,7 +139,7 @@ func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 	written := query // a set operation must not become its own subquery
 	query, err := s.asSelect(ctx, query)
 	if err == nil {
-		err = s.storeSubqueries(ctx, query)
+		err = s.prepare(ctx, query)
 	}
 	for err == nil {
 		stage, cannot := s.divideInSteps(ctx, query, written)
@@ -153,6 +153,26 @@ func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 		err = s.store(ctx, subquery)
 	}
 	return nil, err
+}
+
+// prepare stores the parts of a SELECT that are computed first, however the rest is divided.
+func (s *spreader) prepare(ctx context.Context, query node) error {
+	if err := s.rewriteNotIn(ctx, query); err != nil {
+		return err
+	}
+	if err := s.storeSubqueries(ctx, query); err != nil {
+		return err
+	}
+	return s.storeLayers(ctx, query)
+}
+
+// exceedsSlot reports whether some bytes are too many for one batch, so that a feature needs its plan with more
+// stages. If tables of any size count as large, they do so here too.
+func (s *spreader) exceedsSlot(feature string, bytes int64) bool {
+	if s.fleet.Force != nil {
+		return s.fleet.Force.tries(feature)
+	}
+	return s.fleet.Large == 0 || bytes > s.fleet.MemoryBytes
 }
 
 // divide plans a SELECT in the cheapest way that works. It leaves the query unchanged, and adds no
@@ -198,7 +218,11 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 	if w.top == mergeGroups {
 		split = s.splitGroups
 	}
-	parts, err := split(ctx, rootSpot(query, w.plan), columns)
+	at := rootSpot(query, w.plan)
+	if w.top == mergeGroups && at.bound.Keys() > 0 && contains(query, isDistinctCall) {
+		at.largeGroups = s.exceedsSlot("distinct values", s.bytesOf(query))
+	}
+	parts, err := split(ctx, at, columns)
 	if err != nil {
 		return nil, err
 	}
@@ -227,8 +251,11 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 // merge plans the query over a stage's partials.
 func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, partials *Relation) (*Stage, error) {
 	producer := partials.Stages[0]
+	sorts, limited := partials.canSortBy(parts.sortKey), parts.limits.Limit >= 0 || parts.limits.Offset > 0
 	switch {
-	case partials.canSortBy(parts.sortKey):
+	case sorts && limited && s.sortsMany(partials, parts.limits):
+		return s.limitRanges(ctx, partials, parts.merging, len(list(query, "select_list")))
+	case sorts && !limited:
 		partials.sortBy(parts.sortKey)
 		rename(query, partials.Name, s.standFor(division{Read: Read{Relation: partials, Mode: ranged, Key: parts.sortShown}}))
 		return s.emit(ctx, query, "each batch sorts one range of the key")

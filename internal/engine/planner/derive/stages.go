@@ -10,8 +10,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-const distinctName = "__d"
-
 // takeAllApart finds the SQL, the types and the partial columns of each aggregate.
 func (g *grouping) takeAllApart(ctx context.Context) error {
 	var calls, args, filters []node
@@ -43,12 +41,24 @@ func (g *grouping) takeAllApart(ctx context.Context) error {
 		if child(a.node, "filter") != nil {
 			a.filter, filterTexts = filterTexts[0], filterTexts[1:]
 		}
-		if a.node["distinct"] == true && !idempotent[a.name] {
-			err = g.takeDistinct(a, i)
-		} else {
-			err = g.parts.takeApart(a)
+	}
+	return g.takeParts()
+}
+
+// takeParts finds the partial columns of each aggregate.
+func (g *grouping) takeParts() error {
+	if err := g.findValues(); err != nil {
+		return err
+	}
+	for i, a := range g.aggregates {
+		if a.isDistinct() {
+			g.takeDistinct(a, i)
+			continue
 		}
-		if err != nil {
+		if g.copies {
+			a.filter = a.where(copyName + " = 0").filter
+		}
+		if err := g.parts.takeApart(a); err != nil {
 			return err
 		}
 	}
@@ -73,32 +83,6 @@ func (g *grouping) selecting(items []node) node {
 	n := selectNode(listOf(items), child(alone, "from_table"))
 	n["cte_map"], n["where_clause"] = alone["cte_map"], alone["where_clause"]
 	return n
-}
-
-// takeDistinct makes the partials carry the argument's distinct values. The aggregate runs over them
-// in the merge.
-func (g *grouping) takeDistinct(a *aggregate, index int) error {
-	switch first := g.distinct; {
-	case !distinctable[a.name] || len(a.args) != 1:
-		return unsplittable(a.name + " of distinct values needs all records at once")
-	case a.filter != "":
-		return unsplittable("a filtered aggregate of distinct values needs all records at once")
-	case first != nil && first.args[0] != a.args[0]:
-		return unsplittable("distinct values of several expressions need all records at once")
-	}
-	g.distinct, a.final = a, fmt.Sprintf("__v%d", index)
-	each := "DISTINCT "
-	if g.countsApart() {
-		each = ""
-	}
-	g.merged = append(g.merged, fmt.Sprintf("%s(%s%s) AS %s", a.name, each, quote(distinctName), a.final))
-	return nil
-}
-
-// countsApart reports whether the merge removes repeated values in a subquery, which can be spread
-// by these values. An aggregate without keys has nothing else to be spread by.
-func (g *grouping) countsApart() bool {
-	return g.distinct != nil && len(g.keys) == 0 && g.relations != nil
 }
 
 // queries writes the partial and the combine, and replaces the target by the merge.
@@ -131,8 +115,9 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	}
 	restored := fmt.Sprintf("(SELECT %s FROM batch)", castList(wire, made))
 	partials, by := restored, groupBy(len(keys))
+	withValues := slices.Concat(keys, g.valueNames())
 	if g.countsApart() {
-		partials = "(" + g.combined(restored, []string{quote(distinctName)}, nil) + groupBy(1) + ")"
+		partials = "(" + g.combined(restored, withValues, nil) + groupBy(len(withValues)) + ")"
 	}
 	if g.sets != nil {
 		var sets []string
@@ -145,8 +130,8 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	top["from_table"] = subqueryRef(merged, "merged")
 	overwrite(g.spot.target, top)
 	reason := "partial aggregates of each batch, merged once"
-	if g.distinct != nil {
-		keys, reason = append(keys, quote(distinctName)), "distinct values and "+reason
+	if len(g.values) > 0 {
+		keys, reason = withValues, "distinct values and "+reason
 	}
 	return &Derivation{
 		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
@@ -166,12 +151,14 @@ func keyList(indexes []int) string {
 
 // partial returns the query over a batch, before its columns are cast for Arrow.
 func (g *grouping) partial(ctx context.Context) (string, error) {
-	keys := g.namedKeys()
-	if g.distinct != nil {
-		keys = append(keys, aliased(copyOf(nodes(g.distinct.node, "children")[0]), distinctName))
-	}
 	const marker = "__parts"
-	query, err := printOne(ctx, g.q, overBatch(g.selecting(append(keys, column(marker)))))
+	partial, values := g.selecting(append(g.namedKeys(), column(marker))), g.valueItems()
+	if g.copies {
+		if err := g.copyRecords(ctx, partial); err != nil {
+			return "", err
+		}
+	}
+	query, err := printOne(ctx, g.q, overBatch(partial))
 	if err != nil {
 		return "", err
 	}
@@ -186,7 +173,7 @@ func (g *grouping) partial(ctx context.Context) (string, error) {
 	if !found || strings.Contains(rest, marker) {
 		return "", unsplittable("it uses the name " + marker)
 	}
-	return head + strings.Join(exprs, ", ") + rest + groupBy(len(keys)), nil
+	return head + strings.Join(slices.Concat(values, exprs), ", ") + rest + groupBy(len(g.keys)+len(values)), nil
 }
 
 // groupBy groups by the first n columns, by their numbers.

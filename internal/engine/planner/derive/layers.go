@@ -1,0 +1,238 @@
+package derive
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+)
+
+// A SELECT whose groups and window functions have no key in common is computed in layers: first the groups, and
+// then the windows of one key after the other. Each layer is a stored subquery with its own exchange. The
+// rewritten SELECT must have the plan of the original, so a mistake here costs the layers, and never the answer.
+
+// storeLayers stores all layers of a SELECT but the last.
+func (s *spreader) storeLayers(ctx context.Context, query node) error {
+	for mayHaveLayers(query) && s.readsLarge(query) {
+		top, err := s.overLayer(ctx, query)
+		if _, cannot := errors.AsType[unsplittable](err); cannot {
+			return ctx.Err()
+		} else if err != nil {
+			return err
+		}
+		if err := s.store(ctx, child(child(child(top, "from_table"), "subquery"), "node")); err != nil {
+			return err
+		}
+		overwrite(query, top)
+	}
+	return nil
+}
+
+// mayHaveLayers reports whether a SELECT has several windows, or a window over groups.
+func mayHaveLayers(query node) bool {
+	calls, groups := len(windowCalls(query)), len(list(query, "group_sets")) > 0 || groupsByAll(query)
+	return calls > 1 || calls == 1 && groups
+}
+
+const errOneLayer = unsplittable("the SELECT is one layer")
+
+// overLayer returns an equal SELECT whose FROM is the lowest layer.
+func (s *spreader) overLayer(ctx context.Context, query node) (node, error) {
+	plan, err := s.boundPlan(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	results, err := s.describe(ctx, query, nil)
+	if err != nil {
+		return nil, err
+	}
+	layered := s.overWindows
+	if plan.Select().Records != nil {
+		layered = s.overAggregates
+	}
+	top, err := layered(ctx, copyOf(query), plan, results)
+	if err != nil {
+		return nil, err
+	}
+	if rewritten, err := s.boundPlan(ctx, top); err != nil || !rewritten.Same(plan) {
+		return nil, errOneLayer
+	}
+	return top, nil
+}
+
+// overAggregates moves the groups of a SELECT into its FROM, if one batch would merge too many of them.
+func (s *spreader) overAggregates(ctx context.Context, query node, plan *bound.Plan, results []*pb.Column) (node, error) {
+	at := rootSpot(query, plan)
+	oneKey := len(cmp.Or(at.bound.Rows, plan).Choices(make([]int64, len(tablesBelow(query))))) > 0
+	if oneKey || !s.exceedsSlot("windows over groups", s.bytesOf(query)) {
+		return nil, errOneLayer
+	}
+	g, top, err := s.separateGroups(ctx, at, results)
+	if err == nil {
+		top["from_table"] = subqueryRef(g.unsplit(), "merged")
+	}
+	return top, err
+}
+
+// windowCalls returns the calls of window functions in a SELECT.
+func windowCalls(query node) (calls []node) {
+	walkHere([]any{query["select_list"], query["qualify"], query["modifiers"]}, func(n node) bool {
+		if class(n) == "WINDOW" {
+			calls = append(calls, n)
+		}
+		return true
+	})
+	return calls
+}
+
+const layerName = "__layer"
+
+// layer is the subquery that computes the windows of one key, and passes on the columns that are needed later.
+type layer struct {
+	*scope
+	key   string // the canonical text of a term of PARTITION BY
+	inner []any  // its select list
+	// names has a name for each column of the select list, and known has them by canonical text.
+	names []string
+	known map[string]string
+}
+
+// overWindows moves the windows with the most frequent key into a SELECT's FROM.
+func (s *spreader) overWindows(ctx context.Context, query node, _ *bound.Plan, results []*pb.Column) (node, error) {
+	from := child(query, "from_table")
+	base, err := s.describe(ctx, selectNode([]any{star()}, from), nil)
+	if err != nil {
+		return nil, errOneLayer
+	}
+	l := &layer{scope: newScope(query, base), known: map[string]string{}}
+	if l.key = l.firstKey(windowCalls(query)); l.key == "" {
+		return nil, errOneLayer
+	}
+	var items []node
+	for i, item := range l.items {
+		if class(item) != "STAR" {
+			items = append(items, l.over(l.item(i)))
+		} else if columns, err := s.describe(ctx, selectNode([]any{item}, from), nil); err == nil {
+			items = append(items, l.passStar(item, columns)...)
+		}
+	}
+	if len(items) != len(results) {
+		return nil, errOneLayer
+	}
+	for i, c := range results {
+		items[i]["alias"] = c.GetName()
+	}
+	top := selectNode(listOf(items), nil)
+	top["qualify"], top["modifiers"] = l.overClause(query["qualify"], nil), l.overClause(query["modifiers"], results)
+	if where := child(query, "where_clause"); where != nil {
+		query["where_clause"] = l.resolve(where)
+	}
+	query["select_list"], query["qualify"], query["modifiers"] = l.inner, nil, []any{}
+	top["from_table"] = subqueryRef(query, layerName)
+	child(top, "from_table")["column_name_alias"] = listOf(l.names)
+	if len(windowCalls(query)) == 0 {
+		return nil, errOneLayer
+	}
+	return top, nil
+}
+
+// firstKey returns the term by which most calls partition. It returns "" if layers would not help: if all calls
+// have that term, or if one needs all rows anyway.
+func (l *layer) firstKey(calls []node) (first string) {
+	counts := map[string]int{}
+	for _, call := range calls {
+		keys := partitionKeys(l.resolve(call))
+		if len(keys) == 0 {
+			return ""
+		}
+		for _, key := range keys {
+			if counts[key]++; counts[key] > counts[first] {
+				first = key
+			}
+		}
+	}
+	if counts[first] >= len(calls) {
+		return ""
+	}
+	return first
+}
+
+// partitionKeys returns the canonical texts of a window's PARTITION BY.
+func partitionKeys(call node) (keys []string) {
+	for _, term := range nodes(call, "partitions") {
+		keys = append(keys, canonical(term))
+	}
+	return keys
+}
+
+// overClause rewrites the expressions of a clause. A term that names one of some results stays.
+func (l *layer) overClause(clause any, results []*pb.Column) any {
+	return rewrite(clause, func(n node) (node, bool) {
+		if class(n) == "" || hasColumn(results, plainName(n)) {
+			return n, false
+		}
+		return l.over(l.resolve(n)), true
+	})
+}
+
+// over rewrites a resolved expression into one over the layer's columns.
+func (l *layer) over(e node) node {
+	return rewriteNode(e, func(n node) (node, bool) {
+		switch class(n) {
+		case "WINDOW":
+			if slices.Contains(partitionKeys(n), l.key) {
+				return l.pass(n), true
+			}
+		case "COLUMN_REF":
+			if first := fold(names(n)[0]); l.base[first] || l.tables[first] {
+				return l.pass(n), true
+			}
+		case "SUBQUERY":
+			if operand := child(n, "child"); operand != nil {
+				n["child"] = l.over(operand)
+			}
+			return n, true
+		}
+		return n, false
+	})
+}
+
+// pass returns the layer's column for an expression, which it adds if it is new.
+func (l *layer) pass(e node) node {
+	same := canonical(e)
+	if l.known[same] == "" || anywhere(e, isVolatile) {
+		name := "__window"
+		if parts := names(e); len(parts) > 0 {
+			name = parts[len(parts)-1]
+		}
+		l.known[same] = l.addName(name)
+		l.inner = append(l.inner, aliased(copyOf(e), l.known[same]))
+	}
+	return aliased(column(layerName, l.known[same]), e["alias"])
+}
+
+// passStar adds a star to the layer, and returns the layer's columns for it.
+func (l *layer) passStar(item node, columns []*pb.Column) (refs []node) {
+	l.inner = append(l.inner, item)
+	for _, c := range columns {
+		name := l.addName(c.GetName())
+		if refs = append(refs, column(layerName, name)); plainStar(item) && !l.shared[fold(c.GetName())] {
+			l.known[canonical(column(c.GetName()))] = name
+		}
+	}
+	return refs
+}
+
+// addName names the layer's next column. It stays close to the user's name, since plans show it as a key.
+func (l *layer) addName(wanted string) string {
+	name := wanted
+	for i := 1; hasName(l.names, name); i++ {
+		name = fmt.Sprint(wanted, "_", i)
+	}
+	l.names = append(l.names, name)
+	return name
+}

@@ -1,0 +1,98 @@
+//go:build cgo
+
+package derive
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// largeQueries need several exchanges.
+var largeQueries = []string{
+	"SELECT *, sum(v) OVER (PARTITION BY k), rank() OVER (PARTITION BY s ORDER BY v) FROM input WHERE id > 3",
+	"SELECT id, v + 1 AS u, lag(u) OVER w - count(*) OVER (PARTITION BY g) AS k FROM input WINDOW w AS (PARTITION BY s ORDER BY id) " +
+		"QUALIFY row_number() OVER (PARTITION BY input.k ORDER BY id) < 4 ORDER BY k, -id",
+	"SELECT *, count(*) OVER (PARTITION BY a.k) AS n, max(w) OVER (PARTITION BY b.s) FROM input a JOIN b ON a.k = b.k QUALIFY n > 8",
+	"SELECT k, g, rank() OVER (PARTITION BY k ORDER BY sum(v)), max(median(v)) OVER (PARTITION BY g) FROM input GROUP BY k, g",
+	"SELECT max(x) FROM (SELECT count(*) OVER (PARTITION BY k) * count(*) OVER (PARTITION BY s) AS x FROM input)",
+	"SELECT count(DISTINCT k), count(DISTINCT s), sum(DISTINCT v), count(DISTINCT k) FILTER (g = 1), count(*), avg(v) FILTER (g = 2) FROM input",
+	"SELECT count(DISTINCT k), sum(DISTINCT v), approx_count_distinct(s) FROM input WHERE id < 0",
+	"SELECT count(DISTINCT v) FILTER (g = 1) FROM input",
+	"SELECT count(DISTINCT v), approx_count_distinct(v), stddev(v) FROM input",
+	"SELECT g % 2, count(DISTINCT g), count(DISTINCT s) FILTER (v > 40), min(v) FROM input GROUP BY 1 HAVING count(DISTINCT k) > 1",
+	"SELECT count(DISTINCT v), count(DISTINCT w) FROM input LEFT JOIN b USING (k) WHERE v > 9",
+	"SELECT approx_count_distinct(s) FROM input",
+	"SELECT s FROM input ORDER BY v DESC NULLS FIRST, id LIMIT 100000000 OFFSET 23",
+	"SELECT DISTINCT k, g FROM input ORDER BY ALL OFFSET 7",
+	"SELECT id FROM input WHERE k NOT IN (SELECT k FROM b WHERE k > 1) AND v > 3",
+}
+
+// TestLargeQueriesAreDivided checks that no batch reads a large table whole, and that the answers are DuckDB's.
+func TestLargeQueriesAreDivided(t *testing.T) {
+	longtest.Skip(t)
+	f := openFleet(t)
+	f.use(map[string]int64{"input": 3e11, "b": 2e11}, "input", "b")
+	for _, query := range largeQueries {
+		stages, reason := f.spread(f.derive(query), Fleet{Partitions: 3, Large: 1 << 20})
+		if len(stages) == 0 {
+			t.Fatalf("%s: %s", query, reason)
+		}
+		want, err := f.ask(t.Context(), query)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if diff := differ(want, f.run(stages, 3), endsSorted(query)); diff != "" {
+			t.Errorf("%s: %s", query, diff)
+		}
+		t.Log(query, "\n", shape(stages))
+		for _, stage := range stages {
+			for _, r := range append([]Read{stage.Input}, stage.Tables...) {
+				if r.Mode == all && !f.hasAtMost(3, r, stages) { // a row from each batch
+					t.Errorf("%s reads %s whole: %s", query, r.Name, shape(stages))
+				}
+			}
+		}
+	}
+}
+
+// hasAtMost reports whether a table is the output of a stage that has run, and has at most n rows.
+func (f *fleet) hasAtMost(n int, r Read, stages []*Stage) bool {
+	if len(r.Stages) != 1 {
+		return false
+	}
+	got, err := f.ask(f.t.Context(), fmt.Sprint("FROM output", slices.Index(stages, r.Stages[0])))
+	return err == nil && len(got.rows) <= n
+}
+
+// TestEdgesOfLargePlans forces the plans for large data.
+func TestEdgesOfLargePlans(t *testing.T) {
+	longtest.Skip(t)
+	f := openFleet(t)
+	for _, query := range []string{
+		"SELECT g FROM input ORDER BY g LIMIT 25 OFFSET 10",
+		"SELECT id FROM input ORDER BY s, id LIMIT 0",
+		"SELECT id FROM input ORDER BY s, id LIMIT 5 OFFSET 59",
+		"SELECT id FROM input WHERE k NOT IN (SELECT k FROM e)",
+		"SELECT count(DISTINCT k), count(DISTINCT s) FROM input WHERE COLUMNS(*)::VARCHAR <> '1'",
+		"SELECT g, count(DISTINCT k) FILTER (v > 9) FROM input GROUP BY ROLLUP (g)",
+		"SELECT list_transform([1], lambda k: k + v), sum(v) OVER (PARTITION BY k), sum(v) OVER (PARTITION BY g) FROM input",
+	} {
+		f.everyWay(query, 3, 2)
+	}
+}
+
+// If a new DuckDB changes its sketch, takeSketch must follow.
+func TestSketchesEqualDuckDBs(t *testing.T) {
+	longtest.Skip(t)
+	f := &fleet{world: openWorld(t)}
+	f.exec("CREATE TABLE input AS SELECT nullif(i, 1) AS i, (8 * ln(i + 1))::INTEGER AS g FROM range(30000) t(i)")
+	f.use(map[string]int64{"input": 1e6}, "input")
+	const query = "SELECT g, approx_count_distinct(i), approx_count_distinct('v' || i) FILTER (i % 3 = 0), approx_count_distinct([i / 7]) FROM input GROUP BY ROLLUP (g)"
+	if d := f.derive(query); d.Kind != PartialMerge {
+		t.Fatal(d.Reason)
+	}
+	f.everyWay(query, 2)
+}

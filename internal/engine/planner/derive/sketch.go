@@ -1,0 +1,26 @@
+package derive
+
+import (
+	"fmt"
+	"math"
+)
+
+// sketched is DuckDB's HyperLogLog. The low 6 bits of a value's hash choose one of 64 registers, and the position
+// of the lowest 1 in the rest is its rank. A register keeps the highest rank.
+const sketched = "approx_count_distinct"
+
+// takeSketch carries the distinct pairs of register and rank, as 64 * register + rank. A billion values have about
+// 1,500 of them. The estimate is Ertl's ("New cardinality estimation algorithms for HyperLogLog sketches", 2017),
+// and so equals DuckDB's. DuckDB's own EXPORT_STATE has no bound plan.
+func (p *parts) takeSketch(a *aggregate) {
+	rest := fmt.Sprintf("(CAST(hash(%s) >> 6 AS BIGINT) | %d)", a.args[0], int64(1)<<58)
+	pair := fmt.Sprintf("64 * CAST(hash(%s) & 63 AS SMALLINT) + bit_count(xor(%[2]s, %[2]s - 1))", a.args[0], rest)
+	pairs := p.add(a.withoutNulls().call("list", "DISTINCT "+pair), "nullif(list_sort(list_distinct(flatten(list(%s)))), [])", "")
+
+	highest := fmt.Sprintf("list_filter(%[1]s, lambda e, i: e // 64 IS DISTINCT FROM %[1]s[i + 1] // 64)", pairs)
+	const (
+		filled = "list_sum(list_transform(r, lambda e: pow(0.5, e % 64)))"
+		empty  = "64 - len(r) + 64 * list_sum(list_transform(range(12), lambda k: pow(1 - len(r) / 64, 2 << k) * (1 << k)))"
+	)
+	a.final = fmt.Sprintf("coalesce(list_transform([%s], lambda r: round(%v / (%s + %s)))[1], 0)", highest, 64*64/(2*math.Ln2), filled, empty)
+}

@@ -1,0 +1,129 @@
+package derive
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// Partials carry the arguments of aggregates such as count(DISTINCT x) as further keys. Several arguments in one
+// row would make a row for each of their combinations. So each record is copied: copy i has only argument i,
+// and copy 0 feeds the other aggregates. Arguments of one type share a column.
+
+// copyName is the column with the number of a record's copy.
+const copyName = "__copy"
+
+// distinctValue is an argument whose distinct values the partials carry.
+type distinctValue struct{ sql, typ string }
+
+func isDistinctCall(n node) bool { return n["distinct"] == true }
+
+// isDistinct reports whether an aggregate needs the distinct values of its argument.
+func (a *aggregate) isDistinct() bool { return isDistinctCall(a.node) && !idempotent[a.name] }
+
+// value returns the aggregate's argument, which is NULL in the rows that its filter drops.
+func (a *aggregate) value() distinctValue {
+	if a.filter == "" {
+		return distinctValue{a.args[0], a.argType}
+	}
+	return distinctValue{fmt.Sprintf("CASE WHEN %s THEN %s END", a.filter, a.args[0]), a.argType}
+}
+
+// findValues collects the distinct arguments, and decides whether records are copied.
+func (g *grouping) findValues() error {
+	lists := false
+	for _, a := range g.aggregates {
+		switch {
+		case !a.isDistinct():
+			lists = lists || a.combinesList()
+		case !distinctable[a.name] || len(a.args) != 1:
+			return unsplittable(a.name + " of distinct values needs all records at once")
+		case !slices.Contains(g.values, a.value()):
+			g.values = append(g.values, a.value())
+		}
+	}
+	// A star in WHERE would see the copy's number. Without an exchange by values, copies only add work.
+	mayCopy := g.countsApart() && !contains(g.spot.target["where_clause"], isClass("STAR"))
+	if len(g.values) > 1 && !mayCopy {
+		return unsplittable("distinct values of several expressions need all records at once")
+	}
+	g.copies = mayCopy && (len(g.values) > 1 || lists)
+	return nil
+}
+
+// countsApart reports whether the merge removes repeated values in a subquery, which can be spread
+// by these values. An aggregate without keys has nothing else to be spread by.
+func (g *grouping) countsApart() bool {
+	if len(g.values) == 0 || g.relations == nil {
+		return false
+	}
+	return len(g.keys) == 0 || g.spot.largeGroups && g.sets == nil
+}
+
+// valueName returns the name of the partials' column for a value.
+func (g *grouping) valueName(v distinctValue) string {
+	return fmt.Sprint("__d", slices.IndexFunc(g.values, func(other distinctValue) bool { return other.typ == v.typ }))
+}
+
+// valueNames returns the keys that the partials have for the distinct values.
+func (g *grouping) valueNames() (names []string) {
+	for _, v := range g.values {
+		if name := g.valueName(v); !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+	if g.copies {
+		names = append(names, copyName)
+	}
+	return names
+}
+
+// takeDistinct makes an aggregate run in the merge, over the values that the partials carry.
+func (g *grouping) takeDistinct(a *aggregate, index int) {
+	argument := g.valueName(a.value())
+	if g.copies {
+		argument = fmt.Sprintf("CASE WHEN %s = %d THEN %s END", copyName, slices.Index(g.values, a.value())+1, argument)
+	}
+	if !g.countsApart() {
+		argument = "DISTINCT " + argument
+	}
+	a.final = fmt.Sprintf("__v%d", index)
+	g.merged = append(g.merged, fmt.Sprintf("%s(%s) AS %s", a.name, argument, a.final))
+}
+
+// valueItems returns the items of the partial for valueNames.
+func (g *grouping) valueItems() (items []string) {
+	for _, name := range g.valueNames() {
+		var cases []string
+		for i, v := range g.values {
+			if g.valueName(v) == name {
+				cases = append(cases, fmt.Sprintf("WHEN %d THEN %s", i+1, v.sql))
+			}
+		}
+		switch {
+		case !g.copies:
+			items = append(items, g.values[0].sql+" AS "+name)
+		case name == copyName:
+			items = append(items, name)
+		default:
+			items = append(items, fmt.Sprintf("CASE %s %s END AS %s", copyName, strings.Join(cases, " "), name))
+		}
+	}
+	return items
+}
+
+// copyRecords joins the partial's FROM with the numbers of the copies.
+func (g *grouping) copyRecords(ctx context.Context, partial node) error {
+	first := 1
+	if len(g.parts.list) > 0 {
+		first = 0
+	}
+	copied, err := parseOne(ctx, g.q, fmt.Sprintf("FROM records CROSS JOIN range(%d, %d) AS __copies(%s)", first, len(g.values)+1, copyName))
+	if err != nil {
+		return err
+	}
+	join := child(copied, "from_table")
+	join["left"], partial["from_table"] = partial["from_table"], join
+	return nil
+}

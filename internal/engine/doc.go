@@ -56,7 +56,8 @@
 //   - How are macros and views put in place? expand in planner/script/expand.go.
 //   - What is in a keyed output's index, and which frames does a batch read? writeIndex in
 //     exchange/index.go, segments in exchange/keyed.go.
-//   - Where does a range of sort keys end? quantiles in exchange/keyed.go.
+//   - Where does a range of sort keys end? newQuantiles in exchange/bounds.go.
+//   - Which batches divide a frequent key? hashes.divide in exchange/bounds.go.
 //   - Is a query's table loaded, or read at each scan? openTables in processors/sql/tables.go.
 //   - How many rows does DuckDB expect of a batch? batchRows in processors/sql/estimate.go.
 //   - What does a stage of a job file read? newGraph in planner/graph.go.

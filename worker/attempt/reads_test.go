@@ -63,7 +63,8 @@ func TestStepsGetTheirShareOfEachRead(t *testing.T) {
 	c.Stage.Input, c.Stage.Partitions = pb.StageInput_STAGE_INPUT_PARTITIONS, 4
 	c.Stage.Reads = []*pb.Read{{Mode: pb.ReadMode_READ_MODE_HASH}, {Mode: pb.ReadMode_READ_MODE_HASH, Table: "h"}, {Table: "all"}}
 	for share, want := range map[[2]int64]string{
-		{1, 3}: "false [10 20 20] h[20] 2 false all[0 10 20 30] 4 true",
+		{0, 1}: "false [0 10] h[] 2 false all[0 10 20 30] 4 true", // a quarter of the hashed records
+		{1, 3}: "false [20 20] h[20] 2 false all[0 10 20 30] 4 true",
 		{0, 4}: "true [0 10 20 30 20 30] h[20 30] 2 false all[0 10 20 30] 4 true",
 	} {
 		got := b.content(b.done(b.run(c, reads(pb.LeaseKind_LEASE_KIND_PROCESS, x, y), func(l *pb.Lease) {

@@ -37,7 +37,7 @@ sim: ## Run the simulation over SEEDS seeds.
 	go test ./coordinator/log/consensus -run TestSeeds -seeds=$(SEEDS) -timeout 0
 
 combos: ## Compare SEEDS random jobs with DuckDB.
-	GOGC=400 go test ./internal/tests/combos -run TestSeeds -seeds=$(SEEDS) -timeout 0
+	GOGC=400 go test ./internal/tests/combos -run 'TestSeeds|TestKilledMerges' -seeds=$(SEEDS) -timeout 0
 
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
 	GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'

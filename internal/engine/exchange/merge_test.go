@@ -6,6 +6,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
 )
@@ -34,6 +38,28 @@ func TestAMergeIsAStableSort(t *testing.T) {
 		slices.SortStableFunc(want, func(a, b row) int { return strings.Compare(a.key, b.key) })
 		if !slices.EqualFunc(got, want, func(value string, r row) bool { return value == r.value }) {
 			t.Errorf("seed %d: the %d rows differ from the %d sorted ones", seed, len(got), len(want))
+		}
+	}
+}
+
+func TestGatherReadsSlices(t *testing.T) {
+	fields := []arrow.Field{{Name: "b", Type: arrow.FixedWidthTypes.Boolean, Nullable: true}, {Name: "s", Type: arrow.BinaryTypes.LargeString, Nullable: true}}
+	for values, kind := range map[string]arrow.DataType{
+		`[[0, true], [1, "x"], [0, false], [1, "yz"]]`: arrow.SparseUnionOf(fields, []arrow.UnionTypeCode{0, 1}),
+		`[{"s": "x"}, {"b": true}, null, {"s": "yz"}]`: arrow.StructOf(fields...),
+		`[["a"], [], null, ["b", null]]`:               arrow.LargeListOf(arrow.BinaryTypes.String),
+		`[[1, 2], [3, 4], null, [5, null]]`:            arrow.FixedSizeListOf(2, arrow.PrimitiveTypes.Int16),
+	} {
+		whole, _, err := array.FromJSON(memory.DefaultAllocator, kind, strings.NewReader(values))
+		if err != nil {
+			t.Fatal(err)
+		}
+		data, err := gatherArrays([]arrow.ArrayData{whole.Data(), array.NewSliceData(whole.Data(), 1, 4)}, []excerpt{{0, 0, 1}, {1, 0, 1}, {1, 1, 3}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := array.MakeFromData(data); !array.Equal(got, whole) {
+			t.Errorf("got %v, want %v", got, whole)
 		}
 	}
 }

@@ -47,14 +47,14 @@ func TestExchangesThroughABucket(t *testing.T) {
 	var innerReads atomic.Int64
 	f := newFleet(t, 2, "--store", startBucket(t, &innerReads))
 	c := newChecker(t, func(ctx context.Context, _ int, file []byte) (*output, error) {
-		return run(ctx, f.client, file, func(*pb.Job) {})
+		return run(ctx, f.Client, file, func(*pb.Job) {})
 	})
 	for name, step := range map[string]Step{
 		"join": sql("SELECT a.id, word, b.h FROM input a FULL JOIN input b USING (word)", Loses),
 		"sort": sql("SELECT * FROM input ORDER BY word, h, id", Sets),
 	} {
 		t.Run(name, func(t *testing.T) {
-			o := &oracle{c.db, t.Context(), f.folder(name)}
+			o := &oracle{c.db, t.Context(), f.Folder(name)}
 			if err := errors.Join(o.makeLarge("csv", 2), o.apply(step)); err != nil {
 				t.Fatal(err)
 			}

@@ -12,11 +12,13 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/combos/procs"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -28,12 +30,8 @@ var (
 	keepIn    = flag.String("keep", filepath.Join(os.TempDir(), "millrace-combos"), "the folder that failed jobs are kept in")
 )
 
-// actAsMillrace makes the test's own binary a millrace with the functions of the
-// jobs. Jobs that run in separate processes need it.
-const actAsMillrace = "COMBOS_ACT_AS_MILLRACE"
-
 func TestMain(m *testing.M) {
-	if os.Getenv(actAsMillrace) != "" {
+	if procs.IsMember() {
 		cli.Main(Functions()...)
 	}
 	os.Setenv("XDG_STATE_HOME", os.DevNull) // no run is saved, and the user's saved runs stay
@@ -57,7 +55,9 @@ func newChecker(t *testing.T, run runner) *checker {
 // newMill runs jobs in this process until the test ends.
 func newMill(t *testing.T) runner {
 	m := &mill{folder: t.TempDir()}
+	var merged atomic.Int64
 	t.Cleanup(func() {
+		t.Logf("%d jobs merged outputs", merged.Load())
 		if err := m.Close(); err != nil {
 			t.Error(err)
 		}
@@ -67,7 +67,11 @@ func newMill(t *testing.T) runner {
 		if err != nil {
 			return nil, err
 		}
-		return run(ctx, client, file, func(*pb.Job) {})
+		return run(ctx, client, file, func(job *pb.Job) {
+			if job.GetState() == pb.JobState_JOB_STATE_DONE && job.GetStats().GetMerges() > 0 {
+				merged.Add(1)
+			}
+		})
 	}
 }
 

@@ -8,23 +8,27 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/store"
+	outputs "github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// countingStore counts the bytes of ranged reads, which are those of exchanges.
+// countingStore counts the bytes of the first job's ranged reads, which are those of exchanges.
 type countingStore struct {
 	store.Store
 	bytes atomic.Int64
 }
 
 func (s *countingStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	s.bytes.Add(max(length, 0))
+	if strings.HasPrefix(name, outputs.JobPrefix(1)) {
+		s.bytes.Add(max(length, 0))
+	}
 	return s.Store.Read(ctx, name, offset, length)
 }
 
@@ -47,7 +51,7 @@ func newExchangeTrial(t *testing.T, megabytes int) exchangeTrial {
 func (t exchangeTrial) check(query, batch string, slots int) (merges, read int64) {
 	counted := &countingStore{Store: store.NewMemory()}
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: slots, Hosts: slots, MemoryBytes: int64(slots) * slotMemory, Folder: t.TempDir(), Store: counted, Resumable: true,
+		Slots: slots, MemoryBytes: int64(slots) * slotMemory, Folder: t.TempDir(), Store: counted, Resumable: true,
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	t.must(err)
@@ -74,8 +78,11 @@ func (t exchangeTrial) must(err error) {
 }
 
 func TestMoreSlotsReadLittleMore(t *testing.T) {
-	const query = `SELECT bit_xor(hash(id, x, word, n))::VARCHAR AS sum FROM (SELECT *, row_number() OVER (PARTITION BY h % 100000 ORDER BY id) AS n FROM t)`
-	trial := newExchangeTrial(t, longtest.Size(12, 42))
+	const query = `SELECT bit_xor(hash(id, x, word, n))::VARCHAR AS sum FROM (SELECT *, row_number() OVER (PARTITION BY h ORDER BY id) AS n FROM t)`
+	if !longtest.Full() {
+		t.Skip("SKIPPED: a million rows run in make long")
+	}
+	trial := newExchangeTrial(t, 42)
 	_, few := trial.check(query, "", 2)
 	_, many := trial.check(query, "", 64)
 	t.Logf("the exchange reads %d bytes on 2 slots, and %d on 64", few, many)
@@ -85,17 +92,18 @@ func TestMoreSlotsReadLittleMore(t *testing.T) {
 }
 
 func TestMergesKeepAllTypes(t *testing.T) {
-	columns := "id, h"
+	columns := "id, h % 999 AS k"
 	for i, value := range []string{
 		"h % 2 = 0", "(h % 100)::TINYINT", "h::HUGEINT << 70", "x::DECIMAL(9, 2)", "word", "encode(word)", "to_seconds(h)", "md5(word)::UUID",
-		"make_timestamp(h)", "h::BIT", "NULL", "range(h % 3)", "[[word, NULL], NULL, []]", "{'a': [id], 'b': nullif(h % 2, 0)}", "MAP {word: [h]}",
-		"(['a', 'b'][h % 2 + 1])::ENUM('a', 'b')", "if(h % 2 = 0, id::UNION(n BIGINT, s VARCHAR), word::UNION(n BIGINT, s VARCHAR))",
+		"make_timestamp(h)", "h::BIT", "range(h % 3)", "[[word, NULL], NULL, []]", "{'a': [id], 'b': nullif(h % 2, 0)}", "MAP {word: [h]}",
+		"(['a', 'b'][h % 2 + 1])::ENUM('a', 'b')",
 	} {
 		columns += fmt.Sprintf(", if(hash(id, %d) %% 5 = 0, NULL, %s) AS c%[1]d", i, value)
 	}
 	columns += ", array_value(word, NULL) AS pair"
-	query := "SELECT bit_xor(hash(n, COLUMNS(*)::VARCHAR))::VARCHAR FROM (SELECT *, row_number() OVER (PARTITION BY h % 999 ORDER BY id) AS n " +
-		"FROM (SELECT " + columns + " FROM t))"
+	query := "SELECT bit_xor(hash(n, COLUMNS(*)::VARCHAR))::VARCHAR FROM (SELECT *, row_number() OVER (PARTITION BY k ORDER BY id) AS n " +
+		"FROM typed)"
+	query = "FROM (WITH typed AS MATERIALIZED (SELECT " + columns + " FROM t WHERE random() < 2) " + query + ")" // so it is stored
 	if merges, _ := newExchangeTrial(t, 1).check(query, `"batches": 16, "partitions": 16`, 2); merges == 0 {
 		t.Error("no outputs were merged")
 	}

@@ -165,7 +165,7 @@ type result struct {
 }
 
 // run runs a query as a job. Each scan has one batch more than there are partitions.
-func (r *trial) run(ctx context.Context, client *api.Client, query string, partitions int) (*result, error) {
+func (r *trial) run(ctx context.Context, client *api.Client, query string, partitions int, meanwhile ...func(ctx context.Context, id string)) (*result, error) {
 	ctx, cancel := context.WithTimeout(ctx, jobTimeout)
 	defer cancel()
 	tables := maps.Clone(r.patterns)
@@ -186,6 +186,9 @@ func (r *trial) run(ctx context.Context, client *api.Client, query string, parti
 		return nil, err
 	}
 	id := job.GetId()
+	for _, do := range meanwhile {
+		do(ctx, id)
+	}
 	for job, err = range client.Watch(ctx, id) {
 		if err != nil {
 			_, failed := client.Cancel(context.WithoutCancel(ctx), id, "the test gave up")

@@ -1,0 +1,154 @@
+// Package procs runs a coordinator and workers as processes of a test's own binary, and kills workers. The
+// test decides which jobs run, and judges their answers.
+package procs
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+const actAsMillrace = "COMBOS_ACT_AS_MILLRACE"
+
+// IsMember reports whether this process is part of a Fleet. Its TestMain must then run the command line.
+func IsMember() bool { return os.Getenv(actAsMillrace) != "" }
+
+// Fleet is a coordinator and workers, each a process of its own. It is for one goroutine at a time.
+type Fleet struct {
+	// Dir is a folder that the workers may read and write.
+	Dir string
+	// Client is connected to the coordinator.
+	Client *api.Client
+	// MergersKilled counts the workers that were killed during a merge.
+	MergersKilled int
+
+	t       *testing.T
+	root    string
+	gossip  string
+	workers []*exec.Cmd
+	started int
+}
+
+// Start starts a coordinator with flags, and workers of one slot that may also use the folder root. All end
+// with the test.
+func Start(t *testing.T, workers int, root string, flags ...string) *Fleet {
+	f := &Fleet{t: t, Dir: t.TempDir(), root: root}
+	said := f.start([]string{"listen", "gossip"}, append([]string{"coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0"}, flags...)...)
+	f.gossip = said["gossip"]
+	client, err := api.Dial(said["listen"])
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { client.Close() })
+	f.Client = client
+	for range workers {
+		f.hire()
+	}
+	return f
+}
+
+// start starts a process, and waits until it has said these things of itself.
+func (f *Fleet) start(said []string, args ...string) map[string]string {
+	self, err := os.Executable()
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	cmd := exec.Command(self, args...)
+	cmd.Env = append(os.Environ(), actAsMillrace+"=1", "TMPDIR="+f.Dir)
+	cmd.Stderr = f.t.Output()
+	out, err := cmd.StdoutPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	f.t.Cleanup(func() { kill(cmd) })
+	if args[0] == "worker" {
+		f.workers = append(f.workers, cmd)
+	}
+	told := map[string]string{}
+	for lines := bufio.NewScanner(out); len(told) < len(said); {
+		if !lines.Scan() {
+			f.t.Fatalf("%q ended", args)
+		}
+		if name, value, _ := strings.Cut(lines.Text(), " "); strings.Contains(strings.Join(said, " "), name) {
+			told[name] = value
+		}
+	}
+	return told
+}
+
+func kill(cmd *exec.Cmd) {
+	cmd.Process.Kill()
+	cmd.Wait() // its status says that it was killed
+}
+
+// Folder makes a folder that the workers may use.
+func (f *Fleet) Folder(name string) string {
+	path := filepath.Join(f.Dir, name)
+	if err := os.MkdirAll(path, 0o755); err != nil {
+		f.t.Fatal(err)
+	}
+	return path
+}
+
+// hire starts a worker.
+func (f *Fleet) hire() {
+	f.started++
+	name := fmt.Sprintf("w%d", f.started)
+	f.start([]string{"name"}, "worker", "--name", name, "--join", f.gossip, "--slots", "1", "--log", "error",
+		"--temp-dir", f.Folder("temp-"+name), "--data-root", f.Dir, "--data-root", f.root, "--allow-command", "*")
+}
+
+// Strike kills a worker and starts another one.
+func (f *Fleet) Strike(at int) {
+	kill(f.workers[at])
+	f.workers = slices.Delete(f.workers, at, at+1)
+	f.hire()
+}
+
+// Find returns the index of a worker for Strike, or -1.
+func (f *Fleet) Find(name string) int {
+	return slices.IndexFunc(f.workers, func(w *exec.Cmd) bool { return slices.Contains(w.Args, name) })
+}
+
+// StrikeMerger kills a worker during one of a job's merges, unless the job ends first. Merges are short, so it
+// freezes the worker, and checks that the merge is still unfinished.
+func (f *Fleet) StrikeMerger(ctx context.Context, id string) {
+	for {
+		if at := f.merger(ctx, id); at >= 0 {
+			process := f.workers[at].Process
+			if process.Signal(syscall.SIGSTOP); f.merger(ctx, id) == at {
+				f.Strike(at)
+				f.MergersKilled++
+				return
+			}
+			process.Signal(syscall.SIGCONT)
+		}
+		if job, err := f.Client.Get(ctx, id); err != nil || api.Ended(job.GetState()) {
+			return
+		}
+	}
+}
+
+// merger returns the index of a worker that runs a merge of a job, or -1.
+func (f *Fleet) merger(ctx context.Context, id string) int {
+	running, _ := f.Client.Running(ctx, id) // the caller's next call fails too
+	for _, batch := range running {
+		if batch.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE && !batch.GetWaiting() {
+			return f.Find(batch.GetWorker())
+		}
+	}
+	return -1
+}

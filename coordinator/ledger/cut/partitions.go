@@ -44,7 +44,7 @@ func (x Exchange) usefulSlots(s *Sizes, a Ask) int64 {
 const manyBatches = 2048
 
 // batches returns the number of batches. By size, it is a multiple of the slots, so that no slot is
-// idle in the last round.
+// idle in the last round. A very large exchange has the same number on most fleets, which Merges expects.
 func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 	switch {
 	case x.Cut.GetRule() == pb.CutRule_CUT_RULE_BATCHES:
@@ -53,13 +53,14 @@ func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 		return 1
 	}
 	rounds := (x.Divided-1)/s.Exchange/slots + 1
-	if x.Keyed && x.Divided/s.Exchange > manyBatches {
-		rounds = (rounds + 1) / 2
-	}
 	if least := max(x.Cut.GetLeastBytes(), x.Shared); least > 0 {
 		rounds = min(rounds, max(x.Divided/least/slots, 1))
 	}
-	return max(min(rounds*slots, x.Divided/s.Min), 1)
+	n := max(min(rounds*slots, x.Divided/s.Min), 1)
+	if x.Keyed {
+		n = min(n, max(x.Divided/s.Exchange/2, manyBatches, slots))
+	}
+	return n
 }
 
 // Forwarded returns the position of a stage that gets an output. The output takes size of total

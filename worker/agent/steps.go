@@ -76,8 +76,11 @@ func (a *Agent) openSandbox() (err error) {
 	return err
 }
 
+// broadcastShare is the fraction of a worker's memory that holds copies of broadcast tables.
+const broadcastShare = 16
+
 func (a *Agent) sqlOptions() sql.Options {
-	return sql.Options{TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, Roots: a.config.Roots}
+	return sql.Options{TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastShare, Roots: a.config.Roots}
 }
 
 // processors returns what this worker can run, by the names that plans require.

@@ -1,9 +1,11 @@
 package sql
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -21,6 +23,8 @@ import (
 type Engine struct {
 	opts     Options
 	excerpts excerpt.Disk
+	// The copies of broadcast tables have these budgets.
+	sharedMemory, sharedDisk budget
 
 	lock   sync.Mutex
 	spares []spare
@@ -39,7 +43,10 @@ const maxSpares = 2
 
 // NewEngine makes an engine without an instance.
 func NewEngine(o Options) *Engine {
-	return &Engine{opts: o, excerpts: excerpt.Disk{Parent: o.TempDir, MaxBytes: o.MaxTempBytes}}
+	return &Engine{
+		opts: o, excerpts: excerpt.Disk{Parent: o.TempDir, MaxBytes: o.MaxTempBytes},
+		sharedMemory: budget{limit: o.SharedBytes}, sharedDisk: budget{limit: cmp.Or(o.MaxTempBytes, math.MaxInt64)},
+	}
 }
 
 // Warm starts an instance in the background, unless the engine has one.
@@ -72,7 +79,8 @@ func (e *Engine) Step(step *pb.SqlStep, uploaded func(context.Context) *uploads.
 		e.rest.Stop()
 	}
 	text := exported(strings.TrimRight(step.GetQuery(), "; \t\r\n"), step.GetResult())
-	return &query{step: step, sql: text, uploads: uploaded, engine: e, excerpts: e.excerpts.Folder()}
+	shared := &sharedTables{engine: e, copies: map[copyKey]*sharedCopy{}}
+	return &query{step: step, sql: text, uploads: uploaded, engine: e, shared: shared, excerpts: e.excerpts.Folder()}
 }
 
 // Close frees what the engine keeps. No planner and no step may be open. It waits only for the instances

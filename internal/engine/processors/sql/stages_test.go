@@ -113,16 +113,16 @@ func TestPartitionsCountOnceAndKeepTheirErrors(t *testing.T) {
 	}
 }
 
-// A broadcast table is read once for all batches, unless it is large or no batch follows.
+// A broadcast table is read once for all batches, unless no batch follows.
 func TestBroadcastTablesAreKept(t *testing.T) {
-	e := NewEngine(Options{})
+	e := NewEngine(Options{SharedBytes: 1 << 20})
 	defer e.Close()
 	step, other := stageStep(e, "SELECT count(*) FROM batch JOIN a USING (n)", "a"), stageStep(e, "SELECT count(*) FROM duckdb_tables()")
 	defer other.Close()
 	for _, c := range []struct {
 		rows, bytes, opened int64
 		only                bool
-	}{{3, 1, 1, false}, {4, 1, 1, false}, {5, 1, 2, true}, {6, 1 << 30, 2, false}, {7, 1, 1, false}} {
+	}{{3, 1, 1, false}, {4, 1, 1, false}, {5, 1, 2, true}, {6, 1 << 30, 1, false}, {7, 1, 1, false}} {
 		rows := &sequence{to: c.rows}
 		for range 2 {
 			a, read := newAttempt(t), processor.Read{Table: "a", Broadcast: fmt.Sprint(c.rows), Parts: rows.parts()}

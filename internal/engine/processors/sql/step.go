@@ -27,8 +27,11 @@ import (
 type Options struct {
 	// TempDir is where instances spill, which outlive attempts. They can't if it is empty.
 	TempDir string
-	// MaxTempBytes limits what each instance spills, and the excerpts of remote Parquet files; no limit if 0.
+	// MaxTempBytes limits what each instance spills, the excerpts of remote Parquet files, and the copies of
+	// broadcast tables; no limit if 0.
 	MaxTempBytes int64
+	// SharedBytes is the memory for the copies of broadcast tables. The rest of them goes to TempDir.
+	SharedBytes int64
 	// Idle is how many idle instances are kept at least, so that queries that run in turns each
 	// keep their own.
 	Idle int
@@ -42,6 +45,7 @@ type query struct {
 	sql     string                               // the step's query, adapted for Arrow
 	uploads func(context.Context) *uploads.Files // the job's; may be nil
 	engine  *Engine
+	shared  *sharedTables
 	closed  atomic.Bool
 
 	excerpts   *excerpt.Folder
@@ -67,6 +71,7 @@ func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Inpu
 // Close frees the instances and the tables that the step kept.
 func (q *query) Close() error {
 	q.closed.Store(true)
+	q.shared.close()
 	return errors.Join(q.engine.closeStep(), q.excerpts.Close())
 }
 

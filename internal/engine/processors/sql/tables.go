@@ -8,6 +8,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
@@ -23,9 +24,9 @@ import (
 // tableHeadBytes is how much of a stream's CSV table is searched for its header.
 const tableHeadBytes = 1 << 20
 
-// loadedParquetBytes limits the Parquet tables that are loaded. A larger one is faster as a view, from which
-// DuckDB reads only the columns and rows that it needs.
-const loadedParquetBytes = 4 << 20
+// loadedBytes limits the tables that each instance loads, so that it can keep its prepared query. A larger
+// table is a view: of the worker's shared copy, or of Parquet files, in which DuckDB skips columns and rows.
+const loadedBytes = 4 << 20
 
 // table is one of a query's tables during one batch. It is either loaded into the instance and kept for the
 // next batches, or a view that reads its records at each scan.
@@ -34,7 +35,9 @@ type table struct {
 	in      processor.Input
 	version string // identifies the records; empty if each batch has different ones
 	loads   bool
-	missing error // why a stream's table can't be opened now
+	shared  bool         // its scans read the worker's copy
+	rows    atomic.Int64 // of that copy; 0 until a scan has begun
+	missing error        // why a stream's table can't be opened now
 
 	uploaded *uploads.Files
 	streams  *duckdb.Table // nil unless its records are attached
@@ -52,12 +55,11 @@ func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
 		if err != nil {
 			return tables, err
 		}
-		most := r.a.MemoryBytes / 2
-		if t.in.Format == pb.Format_FORMAT_PARQUET {
-			most = loadedParquetBytes
-		}
-		reused := !r.a.OnlyBatch && expandedBytes(t.in) <= most
-		t.loads = t.GetReloads() || t.version != "" && reused || r.q.step.GetRecursive() && t.in.Format != pb.Format_FORMAT_PARQUET
+		reused := t.version != "" && !r.a.OnlyBatch
+		small := expandedBytes(t.in) <= min(loadedBytes, r.a.MemoryBytes/2)
+		rescanned := r.q.step.GetRecursive() && t.in.Format != pb.Format_FORMAT_PARQUET
+		t.shared = reused && !t.GetReloads()
+		t.loads = t.GetReloads() || reused && small || rescanned
 	}
 	return tables, nil
 }
@@ -224,7 +226,7 @@ func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, e
 	case len(columns) == 0:
 		columns = columnsOf(first.Schema())
 	}
-	t.streams = duckdb.NewTable(estimatedRows(t.in), first, open)
+	t.streams = duckdb.NewTable(cmp.Or(t.rows.Load(), estimatedRows(t.in)), first, open)
 	return newView(columns, first.Schema()).selectFrom(duckdb.TableCall(t.GetName())), i.db.AttachTable(t.GetName(), t.streams)
 }
 
@@ -238,7 +240,8 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 				a.Read = func(int64, int64) {}
 			}
 			counts = false
-			return duckdb.NewStream(ctx, (&run{a: &a, in: t.in, columns: t.GetColumns()}).parts(ctx))
+			records := (&run{a: &a, in: t.in, columns: t.GetColumns()}).parts(ctx)
+			return duckdb.NewStream(ctx, r.q.shared.records(ctx, t, "", records))
 		}, nil
 	}
 	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: source.BadInTable(t.Table), Note: r.a.Count}
@@ -250,12 +253,19 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 			return nil, err
 		}
 	}
+	// Unless a table is large, all its columns are copied before DuckDB plans the query, which then knows the
+	// number of rows.
+	if t.shared && expandedBytes(t.in) <= r.a.MemoryBytes/2 {
+		return func() (*duckdb.Stream, error) {
+			return duckdb.NewStream(ctx, r.q.shared.records(ctx, t, "", format.Read(ctx, t.in, request)))
+		}, nil
+	}
 	decoder, err := request.Decoder(t.in)
 	return func() (*duckdb.Stream, error) {
 		return duckdb.NewProjectedStream(ctx, decoder.Schema(), func(ctx context.Context, columns []int) processor.Records {
 			projected := request
 			projected.Columns = pick(request.Columns, columns)
-			return format.Read(ctx, t.in, projected)
+			return r.q.shared.records(ctx, t, fmt.Sprint(columns), format.Read(ctx, t.in, projected))
 		}), nil
 	}, err
 }

@@ -1,0 +1,225 @@
+package sql
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"io"
+	"os"
+	"sync"
+	"sync/atomic"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// copyBuffer is the buffer size for the file of a shared copy, in bytes.
+const copyBuffer = 64 << 10
+
+// errNoRoom means that the worker can't keep a copy of a table.
+var errNoRoom = errors.New("there is no room for a copy of the table")
+
+// budget limits the bytes that an engine's shared copies take together.
+type budget struct {
+	limit int64
+	used  atomic.Int64
+}
+
+// take reserves bytes, if they are free.
+func (b *budget) take(bytes int64) bool {
+	if b.used.Add(bytes) <= b.limit {
+		return true
+	}
+	b.used.Add(-bytes)
+	return false
+}
+
+// sharedTables has a step's copies of its broadcast tables. All slots of the worker read the same copies.
+type sharedTables struct {
+	engine *Engine
+	lock   sync.Mutex
+	copies map[copyKey]*sharedCopy
+}
+
+// copyKey names some columns of a table; all of them if columns is empty.
+type copyKey struct{ table, columns string }
+
+// sharedCopy is the decoded records of one version of a table. They are in memory as far as the engine's
+// budget allows, and the rest is in a file.
+type sharedCopy struct {
+	engine  *Engine
+	version string
+	users   atomic.Int64 // the running scans, plus 1 while sharedTables lists the copy
+
+	turn   chan struct{} // full while a scan loads the fields below, or checks loaded and unfit
+	loaded bool
+	unfit  bool // there was no room, so each scan reads the table itself
+
+	rows                   int64
+	batches                []arrow.RecordBatch
+	file                   *os.File // has no name; nil if all records are in memory
+	memoryBytes, fileBytes int64
+}
+
+// records returns one scan of a table. The first scan copies original, while other scans wait for it.
+func (s *sharedTables) records(ctx context.Context, t *table, columns string, original processor.Records) processor.Records {
+	if !t.shared {
+		return original
+	}
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		c := s.acquire(copyKey{t.GetName(), columns}, t.version)
+		defer c.release()
+		switch err := c.load(ctx, original); err {
+		case nil:
+			t.rows.Store(c.rows)
+			c.scan(yield)
+		case errNoRoom:
+			original(yield)
+		default:
+			yield(nil, err)
+		}
+	}
+}
+
+// acquire returns the copy of a version, which replaces that of any other. The caller releases it.
+func (s *sharedTables) acquire(key copyKey, version string) *sharedCopy {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	c := s.copies[key]
+	if c == nil || c.version != version {
+		if c != nil {
+			c.release()
+		}
+		c = &sharedCopy{engine: s.engine, version: version, turn: make(chan struct{}, 1)}
+		c.users.Add(1)
+		s.copies[key] = c
+	}
+	c.users.Add(1)
+	return c
+}
+
+func (s *sharedTables) close() {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	for _, c := range s.copies {
+		c.release()
+	}
+	clear(s.copies)
+}
+
+// load copies the records, unless an earlier scan has. If they can't be read, the next scan tries again.
+func (c *sharedCopy) load(ctx context.Context, original processor.Records) error {
+	select {
+	case c.turn <- struct{}{}:
+		defer func() { <-c.turn }()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	switch {
+	case c.loaded:
+		return nil
+	case c.unfit:
+		return errNoRoom
+	}
+	defer func() { // a stream survives a panic of its reader
+		if !c.loaded {
+			c.free()
+		}
+	}()
+	err := c.fill(original)
+	if ctx.Err() != nil { // the records may be incomplete
+		return context.Cause(ctx)
+	}
+	c.loaded, c.unfit = err == nil, err == errNoRoom
+	return err
+}
+
+// fill appends all records to the copy.
+func (c *sharedCopy) fill(original processor.Records) error {
+	var buffer *bufio.Writer
+	var overflow *ipc.Writer
+	for batch, err := range original {
+		if err != nil {
+			return err
+		}
+		c.rows += batch.NumRows()
+		if overflow == nil {
+			if c.hold(batch) {
+				continue
+			}
+			buffer = bufio.NewWriterSize(c, copyBuffer)
+			overflow = ipc.NewWriter(buffer, ipc.WithSchema(batch.Schema()))
+		}
+		if batch.NumRows() > 0 && overflow.Write(batch) != nil {
+			return errNoRoom
+		}
+	}
+	if overflow != nil && errors.Join(overflow.Close(), buffer.Flush()) != nil {
+		return errNoRoom
+	}
+	return nil
+}
+
+// hold keeps a batch in memory, if the budget allows it.
+func (c *sharedCopy) hold(batch arrow.RecordBatch) bool {
+	var bytes int64
+	for _, column := range batch.Columns() {
+		bytes += int64(column.Data().SizeInBytes())
+	}
+	if !c.engine.sharedMemory.take(bytes) {
+		return false
+	}
+	batch = array.NewRecordBatch(batch.Schema(), batch.Columns(), batch.NumRows()) // a decoder's batch also holds its text
+	c.batches, c.memoryBytes = append(c.batches, batch), c.memoryBytes+bytes
+	return true
+}
+
+// Write appends to the copy's file, and creates it at the first call.
+func (c *sharedCopy) Write(p []byte) (_ int, err error) {
+	folder := c.engine.opts.TempDir
+	if folder == "" || !c.engine.sharedDisk.take(int64(len(p))) {
+		return 0, errNoRoom
+	}
+	if c.fileBytes += int64(len(p)); c.file == nil {
+		if c.file, err = os.CreateTemp(folder, "table-"); err != nil {
+			return 0, err
+		}
+		_ = os.Remove(c.file.Name()) // otherwise it goes with the worker's folder
+	}
+	return c.file.Write(p)
+}
+
+// scan reads a loaded copy.
+func (c *sharedCopy) scan(yield func(arrow.RecordBatch, error) bool) {
+	for _, batch := range c.batches {
+		if !yield(batch, nil) {
+			return
+		}
+	}
+	if c.file != nil {
+		format.ArrowRecords(bufio.NewReaderSize(io.NewSectionReader(c.file, 0, c.fileBytes), copyBuffer))(yield)
+	}
+}
+
+func (c *sharedCopy) release() {
+	if c.users.Add(-1) == 0 {
+		c.free()
+	}
+}
+
+// free empties the copy, and returns its bytes to the budgets.
+func (c *sharedCopy) free() {
+	for _, batch := range c.batches {
+		batch.Release()
+	}
+	if c.file != nil {
+		c.file.Close()
+	}
+	c.engine.sharedMemory.used.Add(-c.memoryBytes)
+	c.engine.sharedDisk.used.Add(-c.fileBytes)
+	c.batches, c.file, c.rows, c.memoryBytes, c.fileBytes = nil, nil, 0, 0, 0
+}

@@ -1,0 +1,98 @@
+//go:build cgo
+
+package sql
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Four slots run two batches each.
+func TestAWorkerReadsABroadcastOnce(t *testing.T) {
+	for name, c := range map[string]struct {
+		options       Options
+		bytes, opened int64
+	}{
+		"small":          {Options{SharedBytes: 1 << 20}, 1, 1},
+		"in memory":      {Options{SharedBytes: 1 << 20}, 1 << 30, 1},
+		"partly on disk": {Options{SharedBytes: 20_000, TempDir: t.TempDir()}, 1 << 30, 1},
+		"without room":   {Options{SharedBytes: 20_000, TempDir: t.TempDir(), MaxTempBytes: 1000}, 1 << 30, 1 + 8},
+	} {
+		e := NewEngine(c.options)
+		step, rows := stageStep(e, "SELECT count(*), sum(n) FROM batch JOIN a USING (n)", "a"), &sequence{to: 9000}
+		read := processor.Read{Table: "a", Broadcast: "1", Parts: rows.parts()}
+		read.Parts[0].Bytes = c.bytes
+		var slots sync.WaitGroup
+		for range 4 {
+			slots.Go(func() {
+				for range 2 {
+					if got, err := runWith(t, step, newAttempt(t), (&sequence{to: 10000}).input(), read); fmt.Sprint(got) != "[9000|40495500]" {
+						t.Errorf("%s: got %v, %v", name, got, err)
+					}
+				}
+			})
+		}
+		slots.Wait()
+		if n := rows.opened.Load(); n != c.opened {
+			t.Errorf("%s: the table was read %d times, want %d", name, n, c.opened)
+		}
+		err := errors.Join(step.Close(), e.Close())
+		if left := e.sharedMemory.used.Load() + e.sharedDisk.used.Load(); left != 0 || err != nil {
+			t.Errorf("%s: %d bytes stay in use: %v", name, left, err)
+		}
+	}
+}
+
+func TestASharedCopyIsCompleteAndCurrent(t *testing.T) {
+	e := NewEngine(Options{SharedBytes: 1 << 20})
+	defer e.Close()
+	step := stageStep(e, "SELECT count(*) FROM a", "a")
+	defer step.Close()
+	count := func(version string, rows *sequence) ([]string, error) {
+		return runWith(t, step, newAttempt(t), (&sequence{to: 1}).input(), processor.Read{Table: "a", Broadcast: version, Parts: rows.parts()})
+	}
+	away := errors.New("the store is away")
+	if _, err := count("1", &sequence{to: 2000, err: away}); err != away {
+		t.Errorf("got %v", err)
+	}
+	got, err := count("1", &sequence{to: 3000})
+	wantRows(t, got, err, "3000")
+	got, err = count("2", &sequence{to: 5})
+	wantRows(t, got, err, "5")
+}
+
+// The file is gone when the second instance needs the table.
+func TestAWorkerReadsATextTableOnce(t *testing.T) {
+	for _, plannedBytes := range []int64{12, 2 * loadedBytes, 1 << 30} {
+		path, cols := filepath.Join(t.TempDir(), "t.csv"), columns("n BIGINT", "s VARCHAR", "m BIGINT")
+		if err := os.WriteFile(path, []byte("1,x,2\n2,y,4\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		info, err := os.Stat(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		file := &pb.Fragment{Path: path, SizeBytes: info.Size(), Extent: plannedBytes, ModifiedUnixNanos: info.ModTime().UnixNano()}
+		e := NewEngine(Options{TempDir: t.TempDir()})
+		step := e.Step(&pb.SqlStep{Query: "SELECT x.s, y.m, (SELECT count(*) FROM t) FROM t x JOIN t y ON x.m = y.n", Tables: []*pb.Table{{
+			Name: "t", Source: &pb.Source{Files: []string{path}}, Columns: cols,
+			Files: &pb.Plan{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, Fragments: []*pb.Fragment{file}},
+		}}}, nil)
+		for _, threads := range []int{1, 2} {
+			a := newAttempt(t)
+			a.Threads = threads
+			got, err := runWith(t, step, a, linesInput(textPart("in", 0, "a\n")))
+			wantRows(t, got, errors.Join(err, os.RemoveAll(path)), "x|4|2")
+		}
+		if err := errors.Join(step.Close(), e.Close()); err != nil {
+			t.Error(err)
+		}
+	}
+}

@@ -143,13 +143,15 @@ func (b *bench) agrees(run measured, ours string) error {
 }
 
 // sameAnswer compares two texts of CSV.
-func sameAnswer(theirs, ours string) error {
+func sameAnswer(theirs, ours string) error { return sameAnswerBy(theirs, ours, sameValue) }
+
+func sameAnswerBy(theirs, ours string, same func(a, b string) bool) error {
 	want, got := strings.Split(strings.TrimSpace(ours), "\n"), strings.Split(strings.TrimSpace(theirs), "\n")
 	if len(got) != len(want) {
 		return fmt.Errorf("the answer has %d lines, but ours has %d", len(got), len(want))
 	}
 	for i := range got {
-		if !slices.EqualFunc(strings.Split(got[i], ","), strings.Split(want[i], ","), sameValue) {
+		if !slices.EqualFunc(strings.Split(got[i], ","), strings.Split(want[i], ","), same) {
 			return fmt.Errorf("line %d of the answer is %q, but ours is %q", i+1, got[i], want[i])
 		}
 	}

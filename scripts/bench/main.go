@@ -36,6 +36,7 @@ type bench struct {
 	size    float64           // the factor by which input sizes are multiplied
 	crowded time.Duration     // how long the attacks of the crowd benchmark last
 	older   string            // the path of an earlier Millrace; may be empty
+	spark   string            // the Python that has pyspark
 	given   map[string]string // paths of programs that are already built, by name
 }
 
@@ -49,6 +50,7 @@ func main() {
 	flag.StringVar(&b.folder, "folder", filepath.Join(os.TempDir(), "millrace-bench"), "the `folder` that keeps inputs between runs")
 	flag.DurationVar(&b.crowded, "crowded", 10*time.Second, "how long crowd lasts")
 	flag.StringVar(&b.older, "older", "", "an earlier millrace `binary`, with which keeper compares CPU time")
+	flag.StringVar(&b.spark, "spark", "python3", "the `python` that has pyspark, for tpch1 and tpch10; empty to leave Spark out")
 	for name, pkg := range packages {
 		flag.Func(name, "use this `binary` instead of building "+pkg, func(path string) (err error) {
 			b.given[name], err = filepath.Abs(path)

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // memoryLimit is the memory limit of each program or worker in the benchmarks that force data to spill
@@ -20,9 +21,9 @@ const memoryLimit = "1GiB"
 // spreadMeasurements measure joins, groups, windows and sorts. The argument "spread" on the command line
 // runs all of them.
 var spreadMeasurements = []measurement{
-	{"tpch1", "TPC-H at scale factor 1, Parquet, against DuckDB (wanted: 0.87 in sum, 0.67 for each query), and two workers against one (wanted: 1.5 in sum)",
-		spread(tpch(1), againstDuckDB(""), twoAgainstOne(""))},
-	{"tpch10", "the same at scale factor 10", spread(tpch(10), againstDuckDB(""), twoAgainstOne(""))},
+	{"tpch1", "TPC-H at scale factor 1, Parquet, against DuckDB (wanted: 0.87 in sum, 0.67 for each query), clusters (wanted: two workers within 1.25) and Spark",
+		spread(tpch(1), everyWay, onSpark)},
+	{"tpch10", "the same at scale factor 10 (wanted: two workers 1.7 times as fast as one)", spread(tpch(10), everyWay, onSpark)},
 	{"join", "two tables of 50 million rows and 5 GB of values each, 1 GiB per worker, two workers against one (wanted: 1.5)",
 		spread(largeJoin, twoAgainstOne(memoryLimit))},
 	{"groups", "GROUP BY of 100 million rows with 20 million keys into Parquet, against DuckDB, both with 1 GiB (wanted: 0.77)",
@@ -47,7 +48,7 @@ type entrant struct {
 	command func(t task, out string) *exec.Cmd
 }
 
-// match is a benchmark that compares the speed of two programs on the given tasks.
+// match is a benchmark that compares the speed of programs on the given tasks.
 type match func(b *bench, tasks []task) error
 
 // spread returns a benchmark that calls generate to create tasks and their input files, and then runs
@@ -105,20 +106,26 @@ func (b *bench) local(memory string) entrant {
 
 func againstDuckDB(memory string) match {
 	return func(b *bench, tasks []task) error {
-		return b.race(tasks, b.local(memory), entrant{"DuckDB", func(t task, out string) *exec.Cmd {
-			statements := []string{fmt.Sprintf("SET temp_directory = '%s'", filepath.Join(b.folder, "spill"))}
-			if memory != "" {
-				statements = append(statements, fmt.Sprintf("SET memory_limit = '%s'", memory))
-			}
-			for name, pattern := range t.tables {
-				statements = append(statements, fmt.Sprintf("CREATE VIEW %s AS FROM '%s'", name, pattern))
-			}
-			if t.format != "" {
-				t.sql = fmt.Sprintf("COPY (%s) TO '%s/part-0.%s'", t.sql, out, t.format)
-			}
-			return b.duckdb(append(statements, t.sql)...)
-		}})
+		_, err := b.race(tasks, b.local(memory), b.plainDuckDB(memory))
+		return err
 	}
+}
+
+// plainDuckDB returns the program that runs tasks in DuckDB, under the given memory limit.
+func (b *bench) plainDuckDB(memory string) entrant {
+	return entrant{"DuckDB", func(t task, out string) *exec.Cmd {
+		statements := []string{fmt.Sprintf("SET temp_directory = '%s'", filepath.Join(b.folder, "spill"))}
+		if memory != "" {
+			statements = append(statements, fmt.Sprintf("SET memory_limit = '%s'", memory))
+		}
+		for name, pattern := range t.tables {
+			statements = append(statements, fmt.Sprintf("CREATE VIEW %s AS FROM '%s'", name, pattern))
+		}
+		if t.format != "" {
+			t.sql = fmt.Sprintf("COPY (%s) TO '%s/part-0.%s'", t.sql, out, t.format)
+		}
+		return b.duckdb(append(statements, t.sql)...)
+	}}
 }
 
 // duckdb runs statements in a plain DuckDB, which prints the answer to the last one as CSV.
@@ -127,63 +134,103 @@ func (b *bench) duckdb(statements ...string) *exec.Cmd {
 }
 
 func againstGNUSort(b *bench, tasks []task) error {
-	return b.race(tasks, b.local(memoryLimit), entrant{"GNU sort", func(t task, out string) *exec.Cmd {
+	_, err := b.race(tasks, b.local(memoryLimit), entrant{"GNU sort", func(t task, out string) *exec.Cmd {
 		const script = `LC_ALL=C exec sort --buffer-size "$0" --temporary-directory "$1" --output "$2"/part-0.txt "$3"/*`
 		return exec.Command("sh", "-c", script, strings.TrimSuffix(memoryLimit, "iB"), b.folder, out, filepath.Dir(t.tables["input"]))
 	}})
+	return err
 }
 
-// twoAgainstOne compares a cluster of two workers with a cluster of one. Each cluster has its store in a
-// folder. Each worker has one slot, and its Go code runs on one core.
+// twoAgainstOne compares a cluster of two workers with a cluster of one.
 func twoAgainstOne(memory string) match {
 	return func(b *bench, tasks []task) error {
-		var entrants []entrant
-		for i, name := range []string{"1 worker", "2 workers"} {
-			c, err := b.startCluster()
-			if err != nil {
+		return b.withClusters(memory, func(one, two entrant) error {
+			_, err := b.race(tasks, two, one)
+			return err
+		})
+	}
+}
+
+// everyWay compares `millrace run` with DuckDB, and with clusters of one and two workers.
+func everyWay(b *bench, tasks []task) error {
+	return b.withClusters("", func(one, two entrant) error {
+		sums, err := b.race(tasks, b.local(""), b.plainDuckDB(""), one, two)
+		if err == nil {
+			fmt.Printf("two workers are %.2f times as fast as one\n", sums[2].Seconds()/sums[3].Seconds())
+		}
+		return err
+	})
+}
+
+// withClusters calls use with a cluster of one worker and a cluster of two. Each cluster has its store in a
+// folder. Each worker has one slot, and its Go code runs on one core.
+func (b *bench) withClusters(memory string, use func(one, two entrant) error) error {
+	var entrants []entrant
+	for i, name := range []string{"1 worker", "2 workers"} {
+		c, err := b.startCluster()
+		if err != nil {
+			return err
+		}
+		defer c.stop()
+		c.env = []string{"GOMAXPROCS=1"}
+		for w := range i + 1 {
+			if err := c.addWorker("w"+strconv.Itoa(w), memoryFlags(memory)...); err != nil {
 				return err
 			}
-			defer c.stop()
-			c.env = []string{"GOMAXPROCS=1"}
-			for w := range i + 1 {
-				if err := c.addWorker("w"+strconv.Itoa(w), memoryFlags(memory)...); err != nil {
-					return err
-				}
-			}
-			entrants = append(entrants, entrant{name, func(t task, out string) *exec.Cmd {
-				return c.client(append([]string{"submit", "--wait"}, t.flags(out)...)...)
-			}})
 		}
-		return b.race(tasks, entrants[1], entrants[0])
+		entrants = append(entrants, entrant{name, func(t task, out string) *exec.Cmd {
+			return c.client(append([]string{"submit", "--wait"}, t.flags(out)...)...)
+		}})
 	}
+	return use(entrants[0], entrants[1])
 }
 
-// race runs two programs on the tasks. For each task and for the total, it prints both median times and
-// their ratio (other divided by ours).
-func (b *bench) race(tasks []task, ours, other entrant) error {
-	fmt.Printf("%-8s %10s %10s %7s\n", "seconds", ours.name, other.name, "ratio")
-	report := func(name string, ours, other float64) {
-		fmt.Printf("%-8s %10.2f %10.2f %7.2f\n", name, ours, other, other/ours)
+// race runs programs on the tasks, and returns each program's total time. For each task and for the total,
+// it prints the median times, and then each later program's time divided by the first's.
+func (b *bench) race(tasks []task, entrants ...entrant) ([]time.Duration, error) {
+	fmt.Printf("%-8s", "seconds")
+	for _, e := range entrants {
+		fmt.Printf(" %10s", e.name)
 	}
-	var sums [2]float64
-	for i, t := range tasks {
-		runs, err := b.turns(&tasks[i], [2]entrant{ours, other})
-		if err != nil {
-			return fmt.Errorf("%s: %w", t.name, err)
+	fmt.Println(strings.Repeat("   ratio", len(entrants)-1))
+	report := func(name string, times []time.Duration) {
+		printSeconds(name, times...)
+		for _, other := range times[1:] {
+			fmt.Printf(" %7.2f", other.Seconds()/times[0].Seconds())
 		}
-		first, second := median(runs[0]).Seconds(), median(runs[1]).Seconds()
-		report(t.name, first, second)
-		sums[0], sums[1] = sums[0]+first, sums[1]+second
+		fmt.Println()
+	}
+	sums := make([]time.Duration, len(entrants))
+	for i, t := range tasks {
+		runs, err := b.turns(&tasks[i], entrants)
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", t.name, err)
+		}
+		times := make([]time.Duration, len(entrants))
+		for e := range times {
+			times[e] = median(runs[e])
+			sums[e] += times[e]
+		}
+		report(t.name, times)
 	}
 	if len(tasks) > 1 {
-		report("sum", sums[0], sums[1])
+		report("sum", sums)
 	}
-	return nil
+	return sums, nil
 }
 
-// turns runs two programs on a task alternately, for several rounds. The first round warms the caches
+// printSeconds begins a line of a table of times.
+func printSeconds(name string, times ...time.Duration) {
+	fmt.Printf("%-8s", name)
+	for _, t := range times {
+		fmt.Printf(" %10.2f", t.Seconds())
+	}
+}
+
+// turns runs programs on a task alternately, for several rounds. The first round warms the caches
 // and checks that the answers agree.
-func (b *bench) turns(t *task, entrants [2]entrant) (runs [2][]measured, err error) {
+func (b *bench) turns(t *task, entrants []entrant) ([][]measured, error) {
+	runs := make([][]measured, len(entrants))
 	out := filepath.Join(b.folder, "out")
 	defer os.RemoveAll(out)
 	for turn := range b.runs + 1 {

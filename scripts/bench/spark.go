@@ -1,0 +1,90 @@
+package main
+
+import (
+	"bytes"
+	_ "embed"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"math"
+	"os"
+	"os/exec"
+	"strconv"
+	"strings"
+	"time"
+)
+
+//go:embed spark.py
+var sparkScript string
+
+// sparkReport is the output of spark.py.
+type sparkReport struct {
+	Version string
+	Start   float64 // the seconds until the session has its tables
+	Results []struct {
+		Nanos  []time.Duration // of each round
+		Answer string          // without a header
+	}
+}
+
+// onSpark runs tasks that already have their answers in one Spark session with two cores. Spark doesn't
+// take turns with the other programs, because its JVM keeps compiling between queries.
+func onSpark(b *bench, tasks []task) error {
+	if exec.Command(b.spark, "-c", "import pyspark").Run() != nil {
+		fmt.Println("Spark is missing; to get it: install Java and pyspark, and give that Python to -spark")
+		return nil
+	}
+	report, err := b.runSpark(tasks)
+	if err != nil {
+		return fmt.Errorf("run Spark: %w", err)
+	}
+	fmt.Printf("Spark %s, local[2], after a start of %.1f s\n%-8s %10s %10s\n", report.Version, report.Start, "seconds", "warm", "first")
+	var warm, first time.Duration
+	for i, result := range report.Results {
+		_, rows, _ := strings.Cut(tasks[i].answer, "\n")
+		if err := sameAnswerBy(result.Answer, rows, sameRounded); err != nil {
+			return fmt.Errorf("%s: Spark: %w", tasks[i].name, err)
+		}
+		var runs []measured
+		for _, wall := range result.Nanos[1:] {
+			runs = append(runs, measured{wall: wall})
+		}
+		printSeconds(tasks[i].name, median(runs), result.Nanos[0])
+		fmt.Println()
+		warm, first = warm+median(runs), first+result.Nanos[0]
+	}
+	printSeconds("sum", warm, first)
+	fmt.Println()
+	return nil
+}
+
+func (b *bench) runSpark(tasks []task) (report sparkReport, _ error) {
+	folder, err := os.MkdirTemp(b.folder, "spark-")
+	if err != nil {
+		return report, err
+	}
+	defer os.RemoveAll(folder)
+	tables, queries := map[string]string{}, []string{}
+	for _, t := range tasks {
+		maps.Copy(tables, t.tables)
+		queries = append(queries, t.sql)
+	}
+	request, err := json.Marshal(map[string]any{"folder": folder, "tables": tables, "queries": queries, "rounds": b.runs + 1})
+	if err != nil {
+		return report, err
+	}
+	cmd := exec.Command(b.spark, "-c", sparkScript)
+	cmd.Stdin = bytes.NewReader(request)
+	run, err := measure(cmd)
+	if err == nil {
+		err = json.Unmarshal([]byte(run.output), &report)
+	}
+	return report, err
+}
+
+// sameRounded compares two fields. Spark rounds a quotient of decimals to six places.
+func sameRounded(a, b string) bool {
+	x, errA := strconv.ParseFloat(a, 64)
+	y, errB := strconv.ParseFloat(b, 64)
+	return sameValue(a, b) || errA == nil && errB == nil && math.Abs(x-y) <= 1e-6
+}

@@ -3,6 +3,8 @@ package planner
 import (
 	"testing"
 
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 )
 
@@ -21,4 +23,29 @@ func functions(t *testing.T) *function.Registry {
 		t.Fatal(err)
 	}
 	return r
+}
+
+func TestAKeyedFunctionExchangesALargeInputOnACluster(t *testing.T) {
+	for _, c := range []struct {
+		job       string
+		slots     int
+		exchanges bool
+	}{
+		{"source: {range: {to: 100000000}}", 8, true},
+		{"source: {range: {to: 100000000}}", 0, false},
+		{"source: {range: {to: 100}}", 8, false},
+		{"source: {range: {to: 100}}\nbatch: {partitions: 2}", 0, true},
+	} {
+		spec, err := api.ParseJob([]byte(c.job+"\nstages: [{function: words}]"), "job.yaml")
+		if err != nil {
+			t.Fatal(err)
+		}
+		plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec}, Deps{FleetSlots: c.slots, Functions: functions(t)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := lastOf(plan.GetStages()).GetInput(); (got == pb.StageInput_STAGE_INPUT_PARTITIONS) != c.exchanges {
+			t.Errorf("%+v: the last stage has the input %v", c, got)
+		}
+	}
 }

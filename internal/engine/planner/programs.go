@@ -262,6 +262,15 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 		}
 		return nil
 	}
+	if b.exchangesValues() {
+		scatter := b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_SCATTER), requires, records(nil))
+		scatter.Output = pb.OutputKind_OUTPUT_KIND_KEYED
+		explain(scatter, fmt.Sprintf("the values that %s emits are sorted and combined in each batch", s.GetFunction()))
+		b.begin(b.partitioned(&pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_RANGE, Key: "key"}), b.flow)
+		explain(b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result), "each batch combines the values of a range of keys")
+		b.spreadAnswer = true
+		return nil
+	}
 	mapping := b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, flow{format: pb.Format_FORMAT_ARROW, sorted: true})
 	if !b.isOneBatch() {
 		explain(mapping, fmt.Sprintf("the values that %s emits are sorted and combined in each batch, and merged once", s.GetFunction()))
@@ -270,6 +279,15 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	}
 	b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
 	return nil
+}
+
+// exchangesValues reports whether a keyed function's values go through an exchange. On one machine, a single
+// merge uses all cores, and costs less.
+func (b *builder) exchangesValues() bool {
+	if b.isOneBatch() || b.spec.GetFollow() != nil {
+		return false
+	}
+	return b.large() == 0 || b.deps.FleetSlots > 1 && b.sizeOf(b.input) > b.large()
 }
 
 func phase(s *pb.Stage, p pb.FunctionPhase) *pb.Step {

@@ -1,7 +1,7 @@
 // Package function runs functions of the worker's own binary over batches: what
 // a record, a key, a value and an output may be is decided here, as is what a
 // panic, an error and a function that does not return become. How keyed values
-// are gathered, sorted and merged is decided in worker/exchange/sorted; when, in
+// are gathered, sorted and merged is decided in package sorted; when, in
 // the plan.
 package function
 
@@ -19,8 +19,7 @@ type Key = sorted.Key
 
 // Info is what a planner needs to know of a function.
 type Info struct {
-	// Keyed says that the function's output is SORTED and wants a REDUCE over
-	// all of it. Otherwise it only has a MAP.
+	// Keyed says that the function combines values by key. Otherwise it only has the phase MAP.
 	Keyed bool
 	// Batches says that the function gets each batch as a whole.
 	Batches bool
@@ -108,6 +107,8 @@ func Keyed[R any, K Key, V any](name string, f func(record R, emit func(K, V)) e
 			pb.FunctionPhase_FUNCTION_PHASE_MAP:     k.run,
 			pb.FunctionPhase_FUNCTION_PHASE_COMBINE: k.merge(false),
 			pb.FunctionPhase_FUNCTION_PHASE_REDUCE:  k.merge(true),
+			pb.FunctionPhase_FUNCTION_PHASE_SCATTER: k.scatter,
+			pb.FunctionPhase_FUNCTION_PHASE_GATHER:  k.gatherRange,
 		},
 	}
 }

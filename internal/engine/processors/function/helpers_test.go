@@ -7,6 +7,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -194,6 +195,9 @@ func reduced(t testing.TB, f Function, batches ...processor.Input) []string {
 	out, _, err := run(t, f, reducePhase, reduce)
 	if err != nil {
 		t.Fatal(err)
+	}
+	if got := slices.Concat(exchanged(t, f, batches...)...); !slices.Equal(got, out.rows()) {
+		t.Errorf("an exchange gives %q, and a merge %q", got, out.rows())
 	}
 	return out.rows()
 }

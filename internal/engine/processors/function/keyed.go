@@ -57,12 +57,13 @@ func (k *keyed[R, K, V]) options(e *env) sorted.Options[V] {
 // run calls the function for each record, and writes what it emitted as a
 // sorted stream.
 func (k *keyed[R, K, V]) run(ctx context.Context, e *env) error {
-	g := k.gather(e)
-	defer func() {
-		g.Close()
-		k.idle.Put(g)
-	}()
-	r := &keyedResults[K, V]{ctx: ctx, env: e, gather: g, add: emitTo[K](g)}
+	return k.mapTo(ctx, e, e.out.WriteRecords)
+}
+
+func (k *keyed[R, K, V]) mapTo(ctx context.Context, e *env, write func(arrow.RecordBatch) error) error {
+	g := k.gather(k.options(e))
+	defer k.recycle(g)
+	r := &keyedResults[K, V]{ctx: ctx, write: write, gather: g, add: emitTo[K](g)}
 	hold := r.hold
 	err := callEach(ctx, e, k.read, r, func(record R) error {
 		if r.before = g.Added(); e.careful {
@@ -80,7 +81,7 @@ func (k *keyed[R, K, V]) run(ctx context.Context, e *env) error {
 // values of a careful call wait for its end.
 type keyedResults[K Key, V any] struct {
 	ctx    context.Context
-	env    *env
+	write  func(arrow.RecordBatch) error
 	gather *sorted.Gather[V]
 	add    func(K, V)
 	before int64 // the values that were gathered before the current call
@@ -115,16 +116,27 @@ func (r *keyedResults[K, V]) drop() bool {
 }
 
 func (r *keyedResults[K, V]) finish() error {
-	return r.gather.Finish(r.ctx, r.env.out.WriteRecords)
+	return r.gather.Finish(r.ctx, r.write)
 }
 
-func (k *keyed[R, K, V]) gather(e *env) *sorted.Gather[V] {
+// gather returns an empty Gather. The caller recycles it.
+func (k *keyed[R, K, V]) gather(o sorted.Options[V]) *sorted.Gather[V] {
 	g, ok := k.idle.Get().(*sorted.Gather[V])
 	if !ok {
-		return sorted.NewGather(k.options(e))
+		return sorted.NewGather(o)
 	}
-	g.Begin(k.options(e))
+	g.Begin(o)
 	return g
+}
+
+func (k *keyed[R, K, V]) recycle(g *sorted.Gather[V]) {
+	g.Close()
+	k.idle.Put(g)
+}
+
+// noResult returns an empty batch with the result's columns.
+func (k *keyed[R, K, V]) noResult() arrow.RecordBatch {
+	return processor.None(arrow.NewSchema(append([]arrow.Field{k.form.Key}, k.form.Fields...), nil))
 }
 
 // merge merges sorted streams: into the result when reduce is set, and into
@@ -150,7 +162,7 @@ func (k *keyed[R, K, V]) merge(reduce bool) phase {
 		if err != nil || wrote || !reduce {
 			return err
 		}
-		return e.out.WriteRecords(processor.None(arrow.NewSchema(append([]arrow.Field{k.form.Key}, k.form.Fields...), nil)))
+		return e.out.WriteRecords(k.noResult())
 	}
 }
 

@@ -36,7 +36,9 @@ func newBlock[V any](batch arrow.RecordBatch, codec Codec[V]) (*block[V], error)
 	}
 	batch.Retain()
 	b := &block[V]{offsets: keys.ValueOffsets(), values: values, batch: batch, prefixes: make([]uint64, len(values))}
-	b.data = keys.Data().Buffers()[2].Bytes()
+	if data := keys.Data().Buffers()[2]; data != nil { // the only key may be empty
+		b.data = data.Bytes()
+	}
 	for i := range b.prefixes {
 		b.prefixes[i] = prefixOf(text(b.key(i)))
 	}

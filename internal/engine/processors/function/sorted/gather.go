@@ -55,6 +55,29 @@ func (g *Gather[V]) addSlowly(key string, value V) {
 	g.table.add(key, value)
 }
 
+// AddRecords adds rows that have the columns of a sorted stream. Their keys may be in any order.
+func (g *Gather[V]) AddRecords(records processor.Records) error {
+	for batch, err := range records {
+		if err != nil {
+			return err
+		}
+		if batch.NumRows() == 0 {
+			continue
+		}
+		b, err := newBlock(batch, g.options.Codec)
+		if err != nil {
+			return err
+		}
+		for i, value := range b.values {
+			g.Add(text(b.key(i)), value)
+		}
+		if b.batch.Release(); g.err != nil {
+			return g.err
+		}
+	}
+	return nil
+}
+
 // Added counts the calls of Add.
 func (g *Gather[V]) Added() int64 { return g.added }
 

@@ -1,0 +1,70 @@
+package function
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/exchange"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// exchanged runs a keyed function through a real exchange, and returns the rows of each of three ranges.
+func exchanged(t testing.TB, f Function, batches ...processor.Input) (ranges [][]string) {
+	t.Helper()
+	objects := store.NewMemory()
+	var outputs []*pb.Output
+	for i, in := range batches {
+		w := exchange.Create(t.Context(), objects, fmt.Sprint("output-", i), pb.OutputKind_OUTPUT_KIND_KEYED)
+		if err := stepOf(t, f, pb.FunctionPhase_FUNCTION_PHASE_SCATTER).Run(t.Context(), &newAttempt(t).Attempt, in, w); err != nil {
+			t.Fatal(err)
+		}
+		if o, err := w.Finish(); err != nil {
+			t.Fatal(err)
+		} else if o != nil {
+			outputs = append(outputs, o)
+		}
+	}
+	for p := range int64(3) {
+		share := exchange.Share{From: p, To: p + 1, Partitions: 3}
+		reads, err := new(exchange.Reader).Open(t.Context(), objects, share, exchange.Input{Read: &pb.Read{Mode: pb.ReadMode_READ_MODE_RANGE}, Outputs: outputs})
+		if err != nil {
+			t.Fatal(err)
+		}
+		out, _, err := run(t, f, pb.FunctionPhase_FUNCTION_PHASE_GATHER, processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: reads[0].Parts})
+		if err != nil {
+			t.Fatal(err)
+		}
+		ranges = append(ranges, out.rows())
+	}
+	return ranges
+}
+
+func TestAnExchangeDividesTheKeys(t *testing.T) {
+	const keys = 3 * frameRows
+	var text strings.Builder
+	var want []string
+	for i := range keys {
+		fmt.Fprintf(&text, "%05d\n", keys-1-i)
+		want = append(want, fmt.Sprintf("%05d,2", i))
+	}
+	ranges := exchanged(t, Keyed("words", words, add), texts(text.String()), texts(text.String()))
+	if !slices.Equal(slices.Concat(ranges...), want) {
+		t.Error("the ranges don't have each key once, in order")
+	}
+	for i, rows := range ranges {
+		if len(rows) > keys/2 {
+			t.Errorf("range %d has %d of %d keys", i, len(rows), keys)
+		}
+	}
+}
+
+func TestAnExchangeOfTheEmptyKey(t *testing.T) {
+	f := Keyed("all", func(_ string, emit func(string, int64)) error { emit("", 1); return nil }, add)
+	if got := reduced(t, f, texts("a\n"), texts("b\n")); !slices.Equal(got, []string{",2"}) {
+		t.Errorf("got %q", got)
+	}
+}

@@ -25,6 +25,8 @@ var largeQueries = []string{
 	"SELECT g % 2, count(DISTINCT g), count(DISTINCT s) FILTER (v > 40), min(v) FROM input GROUP BY 1 HAVING count(DISTINCT k) > 1",
 	"SELECT count(DISTINCT v), count(DISTINCT w) FROM input LEFT JOIN b USING (k) WHERE v > 9",
 	"SELECT approx_count_distinct(s) FROM input",
+	"SELECT x, w FROM b JOIN (SELECT id, count(*) OVER (PARTITION BY k % 3) + sum(v) OVER (PARTITION BY s) AS x FROM input) USING (id)",
+	"SELECT count(DISTINCT v), count(DISTINCT w) FROM input a JOIN b USING (k) WHERE a.id NOT IN (SELECT w FROM b)",
 	"SELECT s FROM input ORDER BY v DESC NULLS FIRST, id LIMIT 100000000 OFFSET 23",
 	"SELECT DISTINCT k, g FROM input ORDER BY ALL OFFSET 7",
 	"SELECT id FROM input WHERE k NOT IN (SELECT k FROM b WHERE k > 1) AND v > 3",

@@ -6,7 +6,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos tpc buckets pools streams large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
+.PHONY: help build release image test long race sim combos tpc rounds buckets pools streams large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -41,6 +41,9 @@ combos: ## Compare SEEDS random jobs with DuckDB.
 
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
 	GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
+
+rounds: ## Compare 1,000 rounds of PageRank with DuckDB, with a worker and the coordinator killed.
+	LONG_TESTS=1 go test ./cmd/millrace -run TestPageRankSurvivesKills -rounds=1000 -v -timeout 0
 
 buckets: ## Test buckets at full size: 100,000 objects, and a fault at every request.
 	LONG_TESTS=1 BUCKET_TESTS=full go test -run Bucket -timeout 0 ./...

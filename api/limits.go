@@ -16,7 +16,8 @@ const (
 	MaxJobNameBytes      = 200
 	MaxKeyBytes          = 200
 	MaxStages            = 64
-	MaxPlanStages        = 999       // of a plan, with all rounds of its iterations; below output.LetterStage
+	MaxPlanStages        = 999       // of a plan; below output.LetterStage
+	MaxRounds            = 100_000   // of an iteration
 	MaxFragments         = 1_000_000 // the files of a source, with folders and patterns expanded
 	MaxStageNameBytes    = 63
 	MaxQueryBytes        = 1 << 20
@@ -124,7 +125,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.PythonOptions.environment":     {0, MaxLabelBytes, 0},
 		"millrace.v1.Repeat.stages":                 {1, MaxStages, 0},
 		"millrace.v1.Repeat.until":                  {0, MaxQueryBytes, 0},
-		"millrace.v1.Repeat.max_rounds":             {1, MaxPlanStages, 0},
+		"millrace.v1.Repeat.max_rounds":             {1, MaxRounds, 0},
 		"millrace.v1.Stage.columns":                 {0, maxColumnsBytes, 0},
 		"millrace.v1.PythonOptions.module":          {0, MaxInlineBytes, 0},
 		"millrace.v1.PythonOptions.interpreter":     {0, MaxPathBytes, 0},

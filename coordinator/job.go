@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
@@ -90,7 +92,7 @@ const maxEncodedContext = 4 << 10
 // sharedContext returns a stage's context for sending to workers, and caches it. A small one is
 // encoded already, so that only its Job, Digest and Trace can be read.
 func (j *job) sharedContext(stage int, sj, old *state.Job) *pb.JobContext {
-	if j.basis != sj.Basis { // the job has started again, and gets another plan
+	if j.basis != sj.Basis { // the job has another plan, or another round
 		j.decoded = decoded{basis: sj.Basis}
 	}
 	if j.shared != nil && j.stage == stage {
@@ -129,7 +131,10 @@ func (j *job) context(stage int, sj, old *state.Job) (c *pb.JobContext, body []b
 	} else {
 		c.Plan, c.Stage = wire.Shared(sj.Plan, nil), sj.StagePlan(stage)
 	}
-	if c.GetStage().GetReplans() {
+	if step := plan.RepeatOf(c.Stage); step != nil {
+		c.Stage = proto.CloneOf(c.Stage)
+		plan.RepeatOf(c.Stage).Round = sj.Round(step)
+	} else if c.GetStage().GetReplans() {
 		c.Plan.Stages = sj.Plan.Stages
 	}
 	body = plan.Marshal(c)

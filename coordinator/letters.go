@@ -67,7 +67,7 @@ func (l *leader) letters(ctx context.Context, id plan.JobID, version *uint64, de
 // return to it, and stays the same when letters are added at its end.
 func lettersVersion(sj *state.Job) uint64 {
 	h, dropped := fnv.New64a(), sj.Letters.Width-sj.Letters.Done.Size
-	fmt.Fprintln(h, sj.Basis, dropped, sj.Gone.List)
+	fmt.Fprintln(h, sj.Reopened, sj.Again, sj.RestartedBy != nil, dropped, sj.Gone.List)
 	return h.Sum64()
 }
 

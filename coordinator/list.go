@@ -61,7 +61,7 @@ func (l *leader) passes(ctx context.Context, j *state.Job, r *pb.ListJobsRequest
 }
 
 func hasBadRecords(j *state.Job) bool {
-	return slices.ContainsFunc(j.Stages, func(g *state.Stage) bool { return g != nil && g.Sum.GetRecordsSkipped() > 0 })
+	return slices.ContainsFunc(j.Stages, func(g *state.Stage) bool { return g != nil && g.Total().Sum.GetRecordsSkipped() > 0 })
 }
 
 // mentions reports whether the caller can see a lower-case text in a job's ID, user or title.

@@ -75,7 +75,7 @@ func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 		}
 		response.Whole = response.GetFolder() != "" && sj.Combines()
 		for _, g := range sj.Before.Stages {
-			response.Records += g.AsideSum.GetRecordsSkipped()
+			response.Records += g.Total().AsideSum.GetRecordsSkipped()
 		}
 	}
 	return response, err

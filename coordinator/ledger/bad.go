@@ -209,7 +209,7 @@ func (l *Ledger) setAside(t *task) {
 // badRecords is the number of records that the job has set aside.
 func (j *job) badRecords() (n int64) {
 	for _, g := range j.Stages {
-		n += g.Sum.GetRecordsSkipped()
+		n += g.Total().Sum.GetRecordsSkipped()
 	}
 	return n
 }
@@ -230,11 +230,11 @@ func (j *job) maxBad(o *pb.Outcome) uint64 {
 	var all, allowed int64
 	for n, g := range j.Stages {
 		if plan.OverRecords(j.StagePlan(n)) {
-			allowed += g.Sum.GetRecordsSkipped()
+			allowed += g.Total().Sum.GetRecordsSkipped()
 		}
 	}
 	for n, g := range j.Scans() {
-		done, in, out := g.Done.Size, g.Sum.GetRecordsIn(), g.Sum.GetRecordsOut()
+		done, in, out := g.Done.Size, g.Total().Sum.GetRecordsIn(), g.Sum.GetRecordsOut()
 		grows := n == int(o.GetRange().GetStage()) && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindSetAside)
 		if grows {
 			done, in, out = done+plan.Position(o.Range.To-o.Range.From), in+o.Counters.GetRecordsIn(), out+o.Counters.GetRecordsOut()
@@ -265,7 +265,7 @@ func (j *job) hopeless() uint64 {
 			return anyBad
 		}
 		weight := float64(max(g.Weight, 1))
-		records, size = records+float64(g.Sum.GetRecordsIn()), size+weight
+		records, size = records+float64(g.Total().Sum.GetRecordsIn()), size+weight
 		read += weight * float64(g.Done.Size) / float64(max(g.Width, 1))
 	}
 	if read == 0 {

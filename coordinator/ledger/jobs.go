@@ -151,7 +151,7 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	l.jobs[j.ID] = j
 	l.openChronicle(j)
 	for _, g := range sj.Stages {
-		j.batches += uint32(g.Batches)
+		j.batches += uint32(g.Total().Batches)
 	}
 	j.batches = max(j.batches, sj.Numbered)
 	l.openStages(j)

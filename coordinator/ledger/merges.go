@@ -50,11 +50,11 @@ func (j *job) numbersRecordsOf(stage uint32) bool {
 }
 
 // dropsMerged reports whether each merge deletes its inputs at once. An exchange would otherwise take twice
-// its space, and dropReleased doesn't know their names in a job that may restart. A retry of dead letters
+// its space, and dropReleased doesn't know their names in a stage that may run again. A retry of dead letters
 // keeps them, because it may be undone.
 func (k *work) dropsMerged() bool {
 	isExchange := plan.Keyed(k.plan) && k.job.Before == nil
-	return k.kind == plan.KindMerge && (isExchange || k.job.MayRestart())
+	return k.kind == plan.KindMerge && (isExchange || k.job.Rewrites(k.stage))
 }
 
 // rangesToCombine returns the ranges of a stage's inputs that should be merged first. Inputs are

@@ -173,7 +173,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
 	k.free.Cut(r.From, r.To)
 	f := &facts.RangeDone{
 		At: int64(l.now), Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: k.withRepeats(o), Elapsed: o.Elapsed, Plan: o.Plan,
-		Letters: o.Letters, Last: o.Last && k.isSerial(),
+		Letters: o.Letters, Last: o.Last && (k.isSerial() || plan.RepeatOf(k.plan) != nil),
 	}
 	if k.isSerial() {
 		l.dropOutputs(k.durable.Done.List, 0, r.From)

@@ -147,12 +147,12 @@ func (t *task) inputs(r *pb.Read) (list []*pb.Output) {
 }
 
 // dropReleased deletes the outputs that the job no longer needs after its latest finished batch. A
-// retry of dead letters deletes nothing, because the earlier result is in the same folders.
+// retry of dead letters deletes only those of rounds, because the earlier result is in the same folders.
 func (l *Ledger) dropReleased(j *job) {
 	for _, r := range j.Released() {
 		switch {
-		case j.Before != nil:
-		case j.MayRestart(): // a late deletion of the folder would hit the next run's outputs
+		case j.Before != nil && plan.IterationOf(j.Plan, r.Stage) == nil:
+		case j.Rewrites(r.Stage): // a late deletion of the folder would hit the next run's outputs
 			l.dropOutputs(r.Outputs, 0, endOfInput)
 		default:
 			l.promise(DropStage{j.ID, r.Stage})

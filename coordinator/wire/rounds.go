@@ -9,15 +9,15 @@ import (
 // roundPositions is the number of positions that a round counts for in a job's progress.
 const roundPositions = 1000
 
-// withRounds returns a job's progress with the rounds that are not planned yet. The time left is unknown
+// withRounds returns a job's progress with the earlier and the later rounds. The time left is unknown
 // if `until` can end them early.
 func withRounds(v why.Job) why.Stats {
 	s, step := v.Stats, nextRepeat(v)
-	if s.Total == 0 || step.GetRound() == 0 || step.GetRound() > step.GetMaxRounds() {
+	if s.Total == 0 || step == nil {
 		return s
 	}
-	planned := float64(s.Done) / float64(s.Total)
-	s.Done = max(positions(planned*float64(step.GetRound()))-1, 0) // the round's end is still to run
+	current := float64(s.Done) / float64(s.Total)
+	s.Done = max(positions(float64(v.Round(step)-1)+current)-1, 0) // the round's end is still to run
 	s.Total, s.Remaining = positions(float64(step.GetMaxRounds())), -1
 	if s.Done > 0 && !step.GetUntil() {
 		s.Remaining = s.TimeFor(float64(s.Total-s.Done) / float64(s.Done))
@@ -30,12 +30,8 @@ func positions(rounds float64) plan.Position { return plan.Position(rounds * rou
 // nextRepeat returns the step that ends a job's current or next round, or nil.
 func nextRepeat(v why.Job) *pb.RepeatStep {
 	for n := 1; n < len(v.Stages); n++ {
-		if s := v.StagePlan(n); s.Replans && !v.Stages[n].Complete() {
-			for _, step := range s.Steps {
-				if step.GetRepeat() != nil {
-					return step.GetRepeat()
-				}
-			}
+		if step := plan.RepeatOf(v.StagePlan(n)); step != nil && !v.Stages[n].Complete() {
+			return step
 		}
 	}
 	return nil

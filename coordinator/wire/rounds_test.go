@@ -11,9 +11,9 @@ import (
 
 func TestProgressCountsLaterRounds(t *testing.T) {
 	for _, until := range []bool{false, true} {
-		step := &pb.Step{Processor: &pb.Step_Repeat{Repeat: &pb.RepeatStep{Round: 200, MaxRounds: 300, Until: until}}}
+		step := &pb.Step{Processor: &pb.Step_Repeat{Repeat: &pb.RepeatStep{Last: 1, MaxRounds: 300, Until: until}}}
 		end := &pb.StagePlan{Replans: true, Steps: []*pb.Step{step}}
-		job := &state.Job{Plan: &pb.Plan{Stages: []*pb.StagePlan{end}}, Stages: []*state.Stage{{}, {Width: 1}}}
+		job := &state.Job{Plan: &pb.Plan{Stages: []*pb.StagePlan{end}}, Stages: []*state.Stage{{}, {Width: 1, PastRounds: state.Counts{Batches: 199}}}}
 		s := stats(why.Job{Job: job, Stats: why.Stats{Done: 9, Total: 9, Elapsed: 80 * time.Second, Paused: time.Minute}})
 		if percent := 100 * s.GetPositionsDone() / s.GetPositionsTotal(); percent != 66 {
 			t.Errorf("round 200 of 300: got %d%%, want 66%%", percent)

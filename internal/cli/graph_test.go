@@ -58,6 +58,24 @@ stages:
       until: SELECT count(*) = 0 FROM input
       max_rounds: 2
   - sql: SELECT n, (SELECT count(*) FROM left_over) AS c FROM doubled ORDER BY n`, "n,c\n15,0\n23,0\n31,0\n39,0\n"},
+		"a table with a key keeps its order for other readers": {`
+source: {files: [a.csv, b.csv]}
+tables: {names: names.csv}
+stages:
+  - {name: g, sql: FROM input ORDER BY n DESC}
+  - {name: x, sql: "SELECT k, n::HUGEINT AS h FROM g JOIN names USING (k); -- a comment"}
+  - sql: SELECT sum(h * n) AS s, (SELECT string_agg(n, '') FROM g) AS l FROM g JOIN x USING (k)`, "s,l\n20,4321\n"},
+		"each round takes a new sample": {`
+source: {files: [a.csv]}
+stages:
+  - sql: SELECT n FROM input WHERE false
+  - name: s
+    repeat:
+      max_rounds: 3
+      stages:
+        - {name: one, reads: input, sql: "SELECT range AS n FROM input, range(100000) USING SAMPLE 1"}
+        - sql: FROM s UNION FROM one UNION FROM input
+  - sql: SELECT count(*) > 1 AS differ FROM s`, "differ\ntrue\n"},
 		"the state is lines": {`
 source: {files: [words.txt]}
 stages:

@@ -137,7 +137,7 @@ func (a *Agent) makeProcessor(job *pb.JobContext, step *pb.Step) (processor.Step
 	case *pb.Step_Replan:
 		return planner.Replan{Step: p.Replan, Job: job, Deps: func(ctx context.Context) planner.Deps { return a.plannerDeps(a.runner.Uploads.Of(ctx, job)) }}, nil
 	case *pb.Step_Repeat:
-		return planner.RoundEnd{Step: p.Repeat, Stages: job.GetPlan().GetStages()}, nil
+		return planner.RoundEnd{Step: p.Repeat}, nil
 	case *pb.Step_Stream:
 		return a.follow(job, p.Stream), nil
 	}

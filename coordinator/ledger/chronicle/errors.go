@@ -105,7 +105,7 @@ func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time)
 func (list *errorCounts) inherit(j *state.Job) {
 	var all, broken int64
 	for _, g := range j.Stages {
-		all, broken = all+g.Sum.GetRecordsSkipped(), broken+g.AsideSum.GetRecordsSkipped()
+		all, broken = all+g.Total().Sum.GetRecordsSkipped(), broken+g.Total().AsideSum.GetRecordsSkipped()
 	}
 	add := func(records int64, reports []*pb.Failure) {
 		var reasons []string

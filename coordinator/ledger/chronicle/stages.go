@@ -26,7 +26,7 @@ type stage struct {
 
 func (c *Chronicle) stage(n int) *stage {
 	for len(c.stages) <= n {
-		c.stages = append(c.stages, stage{slotTime: c.job.Stages[len(c.stages)].Elapsed}) // from earlier leaders
+		c.stages = append(c.stages, stage{slotTime: c.job.Stages[len(c.stages)].Total().Elapsed}) // from earlier leaders
 	}
 	return &c.stages[n]
 }
@@ -36,7 +36,7 @@ func (c *Chronicle) peek(n int) stage {
 	if n < len(c.stages) {
 		return c.stages[n]
 	}
-	return stage{slotTime: c.job.Stages[n].Elapsed}
+	return stage{slotTime: c.job.Stages[n].Total().Elapsed}
 }
 
 func (s *stage) addSteps(p *pb.StagePlan, o *pb.Outcome) {
@@ -67,8 +67,8 @@ func (c *Chronicle) shownStages() []int {
 func (c *Chronicle) stageStats(running []Running, at plan.Time) (list []*pb.StageStats) {
 	for _, n := range c.shownStages() {
 		g, s := c.job.Stages[n], c.peek(n)
-		m := &pb.StageStats{Index: uint32(n), Name: stageName(c.job.Plan, n), Reads: readStages(c.job.Plan, n), Done: g.Complete(), Batches: g.Batches}
-		if m.Counters = plan.Add(nil, g.Sum); m.Counters != nil {
+		m := &pb.StageStats{Index: uint32(n), Name: stageName(c.job.Plan, n), Reads: readStages(c.job.Plan, n), Done: g.Complete(), Batches: g.Total().Batches}
+		if m.Counters = plan.Add(nil, g.Total().Sum); m.Counters != nil {
 			m.Counters.Custom = nil // the job has their sums
 		}
 		for _, x := range running {

@@ -79,7 +79,7 @@ func CheckStages(p *pb.Plan) error {
 	}
 	replans := false
 	for i, s := range p.Stages {
-		if err := cmp.Or(checkStage(p, i+1, s), checkReads(i+1, s)); err != nil {
+		if err := cmp.Or(checkStage(p, i+1, s), checkReads(i+1, s), checkRepeat(p, i+1, s)); err != nil {
 			return fmt.Errorf("stage %d (%s) %w", i+1, s.Name, err)
 		}
 		replans = replans || s.Replans

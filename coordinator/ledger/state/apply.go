@@ -78,7 +78,7 @@ func (s *State) applyToJob(f Fact) error {
 	case *facts.HandedOut:
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.handedOut(f) })
 	case *facts.RangeDone:
-		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeDone(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeDone(f, s.Facts+1) })
 	case *facts.RangeFailed:
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeFailed(f) })
 	case *facts.RangeCrashed:

@@ -210,6 +210,7 @@ func (j *Job) release(current int) {
 			}
 		}
 	}
+	j.markNextRounds(read)
 	retry := j.Retriable() || j.maySetAside()
 	for n := 1; n < min(current, len(j.Stages)-1); n++ {
 		needed := read[n] || retry && reusable(j.StagePlan(n))

@@ -90,10 +90,13 @@ func (s *State) Holds(r plan.Range, object string) bool {
 		return true
 	}
 	j := s.Job(r.Job)
-	if j == nil || j.Before == nil {
+	if j == nil {
 		return false
 	}
-	return r.Stage < len(j.Before.Stages) && j.Before.Stages[r.Stage].holds(r.From, object)
+	if step := plan.IterationOf(j.Plan, r.Stage); step != nil && j.Stages[step.Before].holds(r.From, object) {
+		return true // it has become the state of the next round
+	}
+	return j.Before != nil && r.Stage < len(j.Before.Stages) && j.Before.Stages[r.Stage].holds(r.From, object)
 }
 
 func (g *Stage) holds(at plan.Position, object string) bool {
@@ -126,7 +129,8 @@ func (g *Stage) isMerged(from, to plan.Position) bool {
 	return x != nil && (x.Value.GetKind() != pb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
 }
 
-func (j *Job) rangeDone(f *facts.RangeDone) error {
+// rangeDone applies a fact. Basis is the number of facts with this one.
+func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 	r := plan.RangeOf(f.Range)
 	g, err := j.stage(r)
 	if err != nil {
@@ -170,6 +174,10 @@ func (j *Job) rangeDone(f *facts.RangeDone) error {
 	if r.Stage == 0 {
 		if err := j.planned(f.Plan); err != nil {
 			return err
+		}
+	} else if step := plan.RepeatOf(j.StagePlan(r.Stage)); step != nil {
+		if !f.Last && j.Round(step) < step.MaxRounds {
+			j.nextRound(step, basis)
 		}
 	} else if f.Plan != nil && j.StagePlan(r.Stage).Replans {
 		j.replan(r.Stage, f.Plan)

@@ -29,7 +29,7 @@ type Before struct {
 // Retriable reports whether the job has dead letters that can be retried. Such a job keeps the
 // outputs of its scanning stages.
 func (j *Job) Retriable() bool {
-	return !j.Consumed() && !j.PlanOnly && slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g.Aside.Size > 0 })
+	return !j.Consumed() && !j.PlanOnly && slices.ContainsFunc(j.Stages, (*Stage).hasAside)
 }
 
 // Consumed reports whether reading deletes the job's result, which rules out a retry.
@@ -43,7 +43,7 @@ func (j *Job) CanReopen() bool { return j.Resumable || j.Phase == PhaseDone && j
 // SourceBatches is the number of finished batches of all scanning stages.
 func (j *Job) SourceBatches() (n int64) {
 	for _, g := range j.Scans() {
-		n += g.Batches
+		n += g.Total().Batches
 	}
 	return n
 }
@@ -84,7 +84,7 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 // retryFrom returns the first stage that a retry of dead letters runs. That is stage 1, unless the first
 // records that were set aside are those of a stage over records: its other calls must not be repeated.
 func (j *Job) retryFrom(stages []*Stage) int {
-	for n := 1; n < len(stages) && !j.StagePlan(n).Replans; n++ {
+	for n, end := 1, min(len(stages), j.firstVarying()); n < end; n++ {
 		if stages[n].Aside.Size == 0 {
 			continue
 		}
@@ -107,7 +107,7 @@ func (j *Job) undoSetAside(spec []byte) {
 	j.setPlan(plan.AsPlanned(j.Plan))
 	j.Stages = []*Stage{old[0]}
 	j.addStages()
-	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Replans; n++ {
+	for n, end := 1, j.firstVarying(); n < end; n++ {
 		switch s := j.StagePlan(n); {
 		case n < from:
 			j.Stages[n], old[n] = old[n].undo(false), &Stage{}
@@ -191,7 +191,7 @@ func (j *Job) dropLetters() error {
 	j.Letters, j.Broken, j.Gone = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}
 	if j.Phase.Over() && !j.Resumable && j.Plan != nil {
 		for i, g := range j.Stages {
-			g.Aside = cut.Set{}
+			g.Aside, g.PastRounds.AsideSum = cut.Set{}, nil
 			if i != j.ResultStage() || j.Phase != PhaseDone {
 				g.dropOutputs()
 			}

@@ -144,7 +144,12 @@ func (r *restorer) stage(m *facts.Stage) *Stage {
 		Merges:         m.Merges,
 		Elapsed:        plan.Duration(m.Elapsed),
 		EarlierBatches: m.EarlierBatches,
+		PastRounds:     countsFrom(m.PastRounds),
 	}
+}
+
+func countsFrom(m *facts.Stage) Counts {
+	return Counts{Sum: m.GetSum(), AsideSum: m.GetAsideSum(), Batches: m.GetBatches(), Merges: m.GetMerges(), Elapsed: plan.Duration(m.GetElapsed())}
 }
 
 var errColumns = errors.New("the lists that describe its ranges differ in length")

@@ -132,7 +132,15 @@ func (g *Stage) stored() *facts.Stage {
 		Merges:         g.Merges,
 		Elapsed:        int64(g.Elapsed),
 		EarlierBatches: g.EarlierBatches,
+		PastRounds:     g.PastRounds.stored(),
 	}
+}
+
+func (c Counts) stored() *facts.Stage {
+	if c == (Counts{}) {
+		return nil
+	}
+	return &facts.Stage{Sum: c.Sum, AsideSum: c.AsideSum, Batches: c.Batches, Merges: c.Merges, Elapsed: int64(c.Elapsed)}
 }
 
 func storedDone(done cut.Spans[*pb.Output]) *facts.DoneRanges {

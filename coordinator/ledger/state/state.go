@@ -108,7 +108,7 @@ type Job struct {
 	Rested plan.Duration
 	// Pauses is the time that the job has spent paused.
 	Pauses    Pauses
-	Basis     uint64 // the number of facts at the last retry or restart; leases with a lower basis are void
+	Basis     uint64 // the number of facts at the last retry, restart or round; leases with a lower basis are void
 	Phase     Phase
 	Paused    bool
 	Ended     plan.Time    // 0 before the end
@@ -180,6 +180,8 @@ type Stage struct {
 	Elapsed plan.Duration
 	// EarlierBatches is Batches at the job's last retry.
 	EarlierBatches int64
+	// PastRounds counts the earlier rounds of an iteration. The other counts are those of the current round.
+	PastRounds Counts
 }
 
 // Span is a done range with its output.

@@ -92,7 +92,8 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		return s
 	}
 	stages := j.Stages[1:]
-	for i, g := range stages {
+	for i, stage := range stages {
+		g := stage.Total()
 		if !j.Plan.Stages[i].Commits {
 			s.Batches += g.Batches
 		}
@@ -103,7 +104,8 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 	}
 	c, last := s.Counters, written(j, stages)
 	c.RecordsOut, c.BytesOut, c.FilesOut = last.Sum.GetRecordsOut(), last.Sum.GetBytesOut(), last.Sum.GetFilesOut()
-	for _, g := range j.Scans() {
+	for _, stage := range j.Scans() {
+		g := stage.Total()
 		c.RecordsIn, c.BytesIn = c.RecordsIn+g.Sum.GetRecordsIn(), c.BytesIn+g.Sum.GetBytesIn()
 		s.BatchTime += g.Elapsed
 	}

@@ -3,14 +3,13 @@
 package planner
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestGraphErrors(t *testing.T) {
@@ -28,7 +27,6 @@ func TestGraphErrors(t *testing.T) {
 		"[{name: a, python: 'f.py:f', python_options: {module: 'def f(r): pass'}}, {sql: 'FROM input, a'}]": "stage a is kept as a table for later stages, so its columns must be known",
 		"[{repeat: {max_rounds: 2, stages: [{sql: SELECT n / 2 AS n FROM input}]}}]":                        "the state begins as (n BIGINT), but a round returns (n DOUBLE)",
 		"[{repeat: {max_rounds: 2, stages: [{sql: FROM input}], until: FROM input}}]":                       "`until` must return one BOOLEAN",
-		"[{repeat: {max_rounds: 499, stages: [{sql: FROM input}]}}]":                                        "each round takes 2 of the 999 stages that a plan can have: set max_rounds to at most 498",
 		"[{repeat: {max_rounds: 2, stages: [{sql: FROM input}, {sql: SELECT m AS n FROM t}]}}]":             "nothing reads stage 1.1",
 	} {
 		if got := planText(t, "source: {files: [a.csv]}\ntables: {t: t.csv}\nstages: "+stages); !strings.HasPrefix(got, "error: ") || !strings.Contains(got, want) {
@@ -37,39 +35,46 @@ func TestGraphErrors(t *testing.T) {
 	}
 }
 
-// The coordinator deletes the outputs that no remaining stage reads.
-func TestRoundsReadOnlyTheLatestState(t *testing.T) {
-	spec, err := api.ParseJob([]byte(`
-source: {records: [a]}
-stages:
-  - {name: fixed, sql: FROM input}
-  - {name: state, repeat: {max_rounds: 3, stages: [{sql: FROM input SEMI JOIN fixed USING (line)}]}}
-  - sql: FROM state`), "job.yaml")
-	if err != nil {
-		t.Fatal(err)
-	}
-	plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec}, Deps{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	stages, got := plan.GetStages(), ""
-	for n := 1; n <= len(stages); n++ {
-		got += fmt.Sprint(" ", n, ":")
-		for _, read := range stages[n-1].GetReads() {
-			got += fmt.Sprint(read.GetStages())
+func TestTablesAreExchangedOnce(t *testing.T) {
+	longtest.Skip(t)
+	t.Chdir(awkward.Folder(t))
+	unpack(t, "-- a.csv --\nk,n\n1,2\n-- b.csv --\nk,m\n1,2\n")
+	const (
+		grouped = "{name: g, sql: 'SELECT k, max(n) AS n FROM input GROUP BY k'}, "
+		ordered = "{name: g, sql: FROM input}, "
+		twice   = "{name: x, sql: 'FROM g JOIN b USING (k)'}, {sql: 'SELECT m FROM g JOIN x USING (k)'}"
+		listed  = ", {sql: 'SELECT m, (SELECT list(n) FROM g) FROM input'}"
+	)
+	round := func(stages string) string { return "{name: s, repeat: {max_rounds: 1000, stages: [" + stages + "]}}" }
+	const step = "{sql: 'SELECT k, n + m AS n FROM s JOIN c USING (k)'}"
+	for name, c := range map[string]struct {
+		stages      string
+		once, again int // the keyed stages outside of a round, and in it
+	}{
+		"g has the key of both joins":       {grouped + twice, 4, 0},
+		"one copy of g serves both joins":   {ordered + twice + listed, 3, 0},
+		"a round exchanges only its result": {round("{name: c, sql: FROM b WHERE m > 0}, " + step), 2, 1},
+		"random rows change in each round":  {round("{name: c, sql: FROM b WHERE random() < 0.5}, " + step), 1, 2},
+	} {
+		plan, err := Plan(t.Context(), jobOf(t, "batch: {partitions: 4}\nstages: ["+c.stages+"]"), Deps{})
+		if err != nil {
+			t.Fatal(name, err)
 		}
-		if step := lastOf(stages[n-1].GetSteps()).GetRepeat(); step != nil {
-			a := &processor.Attempt{Count: func(string, int64) {}, Replan: func(tail []*pb.StagePlan) { stages = append(stages[:n:n], tail...) }}
-			if err := (RoundEnd{step, stages}).Run(t.Context(), a, processor.Input{}, nil); err != nil {
-				t.Fatal(err)
+		keyed := func(stages []*pb.StagePlan) (n int) {
+			for _, s := range stages {
+				if s.GetOutput() == pb.OutputKind_OUTPUT_KIND_KEYED {
+					n++
+				}
 			}
+			return n
 		}
-	}
-	if want := " 1: 2:[1] 3:[2][1] 4:[3][3 1] 5:[3][1] 6:[5][5 1] 7:[5][1] 8:[7][7 1] 9:[7]"; got != want {
-		t.Errorf("the stages read\n%s, want\n%s", got, want)
-	}
-	if err := (RoundEnd{&pb.RepeatStep{First: 1, Last: 99}, stages}).Run(t.Context(), nil, processor.Input{}, nil); err == nil {
-		t.Error("a round beyond the plan is accepted")
+		again := 0
+		for _, r := range (&builder{stages: plan.Stages}).repeats() {
+			again += keyed(plan.Stages[r.First-1 : r.Last])
+		}
+		if once := keyed(plan.Stages) - again; once != c.once || again != c.again {
+			t.Errorf("%s: got %d exchanges and %d in each round, want %d and %d: %s", name, once, again, c.once, c.again, graphOf(plan.Stages))
+		}
 	}
 }
 

@@ -284,7 +284,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = b.sink(ctx)
 	}
 	if err == nil {
-		err = cmp.Or(p.unparsed, checkRounds(b.stages), b.placeScans(ctx))
+		err = cmp.Or(p.unparsed, b.placeScans(ctx))
 	}
 	if err == nil && p.target != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
 		p.plan.SinkMarker, err = p.target.Mark(ctx)

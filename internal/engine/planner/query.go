@@ -355,6 +355,9 @@ func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 // setTraits tells a step about the user's query that it is a part of.
 func (b *builder) setTraits(step *pb.SqlStep) {
 	step.Recursive, step.SetsSeed = b.traits.Recursive, b.traits.SetsSeed
+	if b.traits.Volatile {
+		b.volatile = append(b.volatile, step)
+	}
 	if b.traits.ReadsClock {
 		step.NowUnixMicros, b.clocked = b.clock(), append(b.clocked, step)
 	}

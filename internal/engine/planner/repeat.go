@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -11,12 +12,14 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// addRepeat keeps the flow as the first state, and adds the first round. Its RepeatStep adds the others
-// while the job runs.
+// addRepeat keeps the flow as the first state, and adds the stages of a round. The coordinator
+// runs them again for each round.
 func (b *builder) addRepeat(ctx context.Context, n *node) error {
-	if err := b.keep(ctx, n); err != nil {
+	if err := b.keepState(ctx, n); err != nil {
 		return err
 	}
+	b.inRound = true
+	defer func() { b.inRound = false }()
 	before, result := uint32(len(b.stages)), lastOf(n.round)
 	if err := b.addNodes(ctx, n.round, asTable); err != nil {
 		return err
@@ -30,7 +33,7 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 	}
 	step := &pb.RepeatStep{
 		First: before + 1, Before: before, After: uint32(len(b.stages)),
-		Round: 1, MaxRounds: n.stage.GetRepeat().GetMaxRounds(), Until: n.until != nil,
+		MaxRounds: n.stage.GetRepeat().GetMaxRounds(), Until: n.until != nil,
 	}
 	if err := b.addUntil(ctx, n, step.GetAfter()); err != nil {
 		return err
@@ -39,7 +42,6 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 	stage := b.add(&pb.Step{Processor: &pb.Step_Repeat{Repeat: step}}, "", flow{})
 	stage.Replans, stage.Output, step.Last = true, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED, uint32(len(b.stages))
 	explain(stage, "the round ends here, and up to "+plural(int64(step.GetMaxRounds()), "round")+" run")
-	b.holdForNextRound(step)
 	b.end()
 	b.last, n.output = n, result.output
 	b.stored[sqlname.Fold(n.storedName())] = stored{[]uint32{step.GetAfter()}, n.bytes}
@@ -67,26 +69,58 @@ func (b *builder) addUntil(ctx context.Context, n *node, after uint32) error {
 	return nil
 }
 
-// holdForNextRound lets the current stage read all outputs that the next round needs. The coordinator
-// deletes outputs that no remaining stage reads, such as the previous state.
-func (b *builder) holdForNextRound(step *pb.RepeatStep) {
-	if first := b.stages[step.GetFirst()-1]; first.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT && len(first.GetReads()) == 0 {
-		// In later rounds, the state is not the previous stage.
-		first.Reads = []*pb.Read{{Stages: []uint32{step.GetBefore()}, Mode: pb.ReadMode_READ_MODE_ALL}}
+// keepState keeps the flow as the first state. Each round replaces that stage's outputs, so it can't be
+// a stage whose positions locate records.
+func (b *builder) keepState(ctx context.Context, n *node) error {
+	if err := b.keep(ctx, n); err != nil {
+		return err
 	}
-	needed := []uint32{step.GetAfter()}
-	for _, stage := range b.stages[step.GetFirst()-1:] {
-		for _, read := range stage.GetReads() {
-			for _, from := range read.GetStages() {
-				if from < step.GetBefore() && !slices.Contains(needed, from) {
-					needed = append(needed, from)
-				}
+	if in := lastOf(b.stages).GetInput(); in == pb.StageInput_STAGE_INPUT_COLLECT || in == pb.StageInput_STAGE_INPUT_PARTITIONS {
+		return nil
+	}
+	if err := cmp.Or(b.branch(ctx, n, asTable), b.copyAll(true)); err != nil {
+		return err
+	}
+	explain(b.current, "the first state")
+	b.end()
+	b.stored[sqlname.Fold(n.storedName())] = stored{[]uint32{uint32(len(b.stages))}, n.bytes}
+	return nil
+}
+
+// repeats returns the steps that end the plan's iterations.
+func (b *builder) repeats() (steps []*pb.RepeatStep) {
+	for _, stage := range b.stages {
+		for _, step := range stage.GetSteps() {
+			if step.GetRepeat() != nil {
+				steps = append(steps, step.GetRepeat())
 			}
 		}
 	}
-	const name = "__next round"
-	b.stored[name] = stored{stages: needed}
-	b.broadcast(name)
+	return steps
+}
+
+// hoist moves the stages that would give the same records in every round before the first round. Unchanged
+// tables are then exchanged once.
+func (b *builder) hoist(step *pb.RepeatStep) {
+	changes := map[uint32]bool{step.GetBefore(): true}
+	var once, round []*pb.StagePlan
+	for n := step.GetBefore() + 1; n <= step.GetLast(); n++ {
+		stage := b.stages[n-1]
+		readsChanges := slices.ContainsFunc(b.producersOf(n), func(from uint32) bool { return changes[from] })
+		if readsChanges || n == step.GetAfter() || slices.ContainsFunc(stage.GetSteps(), b.mayVary) {
+			changes[n], round = true, append(round, stage)
+		} else {
+			explain(stage, "it runs once, because no round changes its input")
+			once = append(once, stage)
+		}
+	}
+	b.reorder(slices.Concat(b.stages[:step.GetBefore()], once, round, b.stages[step.GetLast():]))
+	step.First = step.GetBefore() + uint32(len(once)) + 1
+}
+
+// mayVary reports whether a step may make other records of the same input, or have side effects.
+func (b *builder) mayVary(step *pb.Step) bool {
+	return step.GetRead() == nil && (step.GetSql() == nil || slices.Contains(b.volatile, step.GetSql()))
 }
 
 // declaration returns columns as a user would declare them.
@@ -98,25 +132,7 @@ func declaration(columns []*pb.Column) string {
 	return strings.Join(list, ", ")
 }
 
-// checkRounds checks that a plan has room for all rounds of its iterations.
-func checkRounds(stages []*pb.StagePlan) error {
-	room := api.MaxPlanStages - len(stages)
-	for _, stage := range stages {
-		step := lastOf(stage.GetSteps()).GetRepeat()
-		if step == nil {
-			continue
-		}
-		length := int(step.GetLast() - step.GetFirst() + 1)
-		if most := room/length + 1; int(step.GetMaxRounds()) > most {
-			return processor.Fatal("stage %s: each round takes %d of the %d stages that a plan can have: set max_rounds to at most %d",
-				stage.GetName(), length, api.MaxPlanStages, most)
-		}
-		room -= length * int(step.GetMaxRounds()-1)
-	}
-	return nil
-}
-
-// verifyRepeat checks that the job has an iteration like a step's. The step checks its stage numbers.
+// verifyRepeat checks that the job has an iteration like a step's. The coordinator checks its stage numbers.
 func verifyRepeat(step *pb.RepeatStep, spec *pb.JobSpec) error {
 	for _, s := range spec.GetStages() {
 		r := s.GetRepeat()

@@ -95,6 +95,7 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
 		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: defaultPartitions, Large: b.large(), Once: lenient, Force: b.deps.Force,
 		Measures: measures, Measured: b.measured[min(b.measures(), len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
+		Repeats: b.inRound,
 	})
 	if len(stages) == 1 && stages[0].One && stages[0].Input.Relation == tables[0] {
 		return nil, stages[0].Reason, err
@@ -250,6 +251,9 @@ func (s *spreading) addPart(part *derive.Stage) {
 	stage := s.addSQL(&pb.SqlStep{Query: part.Query, Columns: part.Input.Columns, Result: part.Result}, records(part.Result))
 	if explain(stage, part.Reason); part.Keyed {
 		stage.Output = pb.OutputKind_OUTPUT_KIND_KEYED
+	}
+	if part.Copies {
+		s.copies[stage] = part.Key
 	}
 	s.mergeable(part.Combine, part.PrefixLimit)
 	if part.Measure != nil {

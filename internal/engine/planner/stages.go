@@ -68,6 +68,12 @@ type builder struct {
 	numbered bool
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
+	// copies has the stages that only give a table a key, each with the key's SQL.
+	copies map[*pb.StagePlan]string
+	// volatile are the queries that may give other rows each time.
+	volatile []*pb.SqlStep
+	// inRound means that the stages of an iteration are being added.
+	inRound bool
 }
 
 // adding is the user's stage whose steps are being added.
@@ -102,7 +108,7 @@ func (b *builder) isOneBatch() bool {
 // build adds the steps of all the user's stages.
 func (p *planner) build(ctx context.Context) (b *builder, err error) {
 	b = &builder{planner: p, flow: flow{format: source.StepFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), source: true}}
-	b.stored = map[string]stored{}
+	b.stored, b.copies = map[string]stored{}, map[*pb.StagePlan]string{}
 	b.last = p.graph.source
 	if err := b.addNodes(ctx, p.graph.stages, nil); err != nil {
 		return nil, err
@@ -110,6 +116,10 @@ func (p *planner) build(ctx context.Context) (b *builder, err error) {
 	if b.last.columns != nil { // the result is the state of an iteration
 		b.next = nil
 		err = b.branch(ctx, b.last, nil)
+	}
+	b.reuseKeys()
+	for _, step := range b.repeats() {
+		b.hoist(step)
 	}
 	return b, err
 }

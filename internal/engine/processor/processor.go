@@ -249,7 +249,7 @@ type Attempt struct {
 	Count func(name string, delta int64)
 	// Delivered counts the records, bytes and files that a stream has sent to its sink since the last call.
 	Delivered func(*pb.Counters)
-	// Last reports that the input of a serial stage has ended, so no batch follows.
+	// Last reports that the input of a serial stage has ended, or an iteration, so no batch or round follows.
 	Last func()
 	// FinishOutput stores the output of a serial stage while its step continues, without further writes. It may be nil.
 	FinishOutput func() error

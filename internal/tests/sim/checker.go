@@ -85,7 +85,8 @@ type run struct {
 type stageModel struct {
 	width   plan.Position
 	done    []doneRange
-	earlier int // how many ranges were done before the job's last retry
+	rounds  uint32 // that the stage has ended
+	earlier int    // how many ranges were done before the job's last retry
 }
 
 // doneRange is a done range and its output.
@@ -256,6 +257,10 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	t.done = slices.Insert(t.done, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == plan.KindSetAside})
 	b.checkOrder(j, r)
 	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
+	case plan.RepeatOf(j.plan.Stages[r.Stage-1]) != nil:
+		if b.nextRound(j, f) {
+			return
+		}
 	case f.Plan != nil:
 		b.w.note("replan")
 		j.setTail(r.Stage, f.Plan.Stages)

@@ -272,7 +272,9 @@ func (k *worker) collect(a *attempt) *pb.Outcome {
 		return failure(plan.ClassFatal, "gone")
 	}
 	o := &pb.Outcome{Class: plan.ClassDone}
-	if a.plan.Stages[a.Range.Stage-1].Replans {
+	if s := a.plan.Stages[a.Range.Stage-1]; plan.RepeatOf(s) != nil {
+		o.Last = k.w.chance(0.2)
+	} else if s.Replans {
 		o.Plan = k.w.drawTail(a)
 	}
 	k.output(a, o, []piece{{Read: read, From: uint32(a.Range.From), To: uint32(a.Range.To), Attempt: a.attemptID()}})

@@ -35,6 +35,13 @@ func (w *world) makeGraph(d *jobDef) {
 			}
 			next += s.Scan.Count
 			add(s)
+		case w.chance(0.25):
+			before, length := uint32(len(list)+1), w.pick(1, 3)
+			for range 1 + length {
+				add(w.drawReader(readable))
+			}
+			add(w.drawRoundEnd(before, length))
+			add(w.drawReader(readable))
 		case w.chance(0.3):
 			add(&pb.StagePlan{Name: "replan", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
 			add(w.drawReader(readable))
@@ -96,6 +103,9 @@ func (w *world) drawTail(a *attempt) *pb.Plan {
 					r.Stages[k] += added
 				}
 			}
+		}
+		if r := plan.RepeatOf(s); r != nil {
+			r.Before, r.First, r.After, r.Last = r.Before+added, r.First+added, r.After+added, r.Last+added
 		}
 		tail = append(tail, s)
 	}

@@ -171,7 +171,7 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	job := b.durable.Job(r.Job)
 	for n, g := range job.Stages[:front+1] {
 		forRetry := hasRecords(j.plan, n) && !job.MaxBad().None()
-		if g.Bytes > 0 && !needed[n] && !forRetry {
+		if g.Bytes > 0 && !needed[n] && !j.nextRoundReads(n) && !forRetry {
 			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
 		}
 	}

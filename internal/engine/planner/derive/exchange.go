@@ -37,7 +37,7 @@ func (s *spreader) exchange(ctx context.Context, query node) error {
 	var keyBytes int64
 	for _, e := range extracts {
 		filtered := len(e.conditions) > 0
-		if keys != "" && e.Mode == hashed && e.bytes() > 2*keyBytes {
+		if reduces := keys != "" && !s.fleet.Repeats; reduces && e.Mode == hashed && e.bytes() > 2*keyBytes {
 			reduction, err := expression(ctx, s.q, fmt.Sprintf("%s IN (%s)", e.table.hash(e.key), keys))
 			if err != nil {
 				return err
@@ -56,6 +56,7 @@ func (s *spreader) exchange(ctx context.Context, query node) error {
 		if keys == "" && e.Mode == hashed && e.needed && filtered && e.bytes() <= s.fleet.MemoryBytes && !s.fleet.Once {
 			keys, keyBytes = "SELECT "+stored.hash(e.key)+" FROM "+quote(stored.Name), e.bytes()
 		}
+		stored.Stages[0].Copies = e.table.Earlier && len(e.conditions) == 0
 		if err := s.readCopy(ctx, e.ref, e.table, name); err != nil {
 			return err
 		}
@@ -159,7 +160,7 @@ func (s *spreader) hashBy(r *Relation, key []*pb.Column, stable bool) {
 	isNull := strings.Join(r.keyValues(key), " IS NULL AND ") + " IS NULL"
 	r.keyBy(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE hash(%s) %% %d + 1 END AS UINTEGER)", isNull, r.hash(key), s.fleet.Partitions), "UINTEGER")
 	if stable {
-		r.Stages[0].Query += ", row_number() OVER ()"
+		r.Stages[0].Query += inSourceOrder
 	}
 }
 
@@ -170,10 +171,26 @@ func (r *Relation) restored(name string) string {
 
 // keyBy appends a key to the rows of a table's only stage, and sorts them by it.
 func (r *Relation) keyBy(key, typ string) {
-	const name = "__key"
 	stage := r.Stages[0]
 	*stage = r.unkeyed
-	stage.Result = append(slices.Clip(stage.Result), &pb.Column{Name: name, Type: typ})
-	stage.Query = fmt.Sprintf("SELECT *, %s AS %s FROM (%s) ORDER BY %d", key, name, stage.Query, len(stage.Result))
-	stage.Keyed = true
+	stage.Query, stage.Result = withKey(stage.Query, stage.Result, key, typ)
+	stage.Keyed, stage.Key = true, key
 }
+
+func withKey(query string, columns []*pb.Column, key, typ string) (string, []*pb.Column) {
+	const name = "__key"
+	columns = append(slices.Clip(columns), &pb.Column{Name: name, Type: typ})
+	return fmt.Sprintf("SELECT *, %s AS %s FROM (%s) ORDER BY %d", key, name, query, len(columns)), columns
+}
+
+// inSourceOrder makes the sort of withKey stable.
+const inSourceOrder = ", row_number() OVER ()"
+
+// WithPartition gives a query's rows the Key of a stage that copies them. Rows with equal keys keep their order.
+func WithPartition(query string, columns []*pb.Column, key string) (string, []*pb.Column) {
+	query, columns = withKey(query, columns, key, "UINTEGER")
+	return query + inSourceOrder, columns
+}
+
+// KeepsOrder reports whether the query of a keyed stage keeps the order of rows with equal keys.
+func KeepsOrder(query string) bool { return strings.HasSuffix(query, inSourceOrder) }

@@ -51,6 +51,9 @@ type Fleet struct {
 	// bytes of the first outputs that were measured. Later ones are assumed to be small.
 	Measures bool
 	Measured []int64
+	// Repeats means that the query runs in each round of an iteration. No table is then reduced by the keys of
+	// another, which would make it change in each round.
+	Repeats bool
 	// Prefix starts the names of all new tables.
 	Prefix string
 	// Force is nil except in tests.
@@ -71,6 +74,10 @@ type Stage struct {
 	Result []*pb.Column
 	// Keyed means that the last column is the key of an exchange, and that the rows ascend by it.
 	Keyed bool
+	// Key is the SQL of that column.
+	Key string
+	// Copies means that the stage passes on all rows of an earlier table, with some of its columns.
+	Copies bool
 	// Combine and PrefixLimit are as in Derivation.
 	Combine     string
 	PrefixLimit *int64

@@ -17,6 +17,8 @@ type Traits struct {
 	Rescans bool
 	// SetsSeed means that it calls setseed.
 	SetsSeed bool
+	// Volatile means that it takes a sample, or calls a function such as random.
+	Volatile bool
 }
 
 func traitsOf(queries []any) (t Traits) {
@@ -26,6 +28,7 @@ func traitsOf(queries []any) (t Traits) {
 		t.ReadsClock = t.ReadsClock || isClock(n)
 		t.Recursive = t.Recursive || kind(n) == "RECURSIVE_CTE_NODE"
 		t.SetsSeed = t.SetsSeed || functionName(n) == "setseed"
+		t.Volatile = t.Volatile || isVolatile(n) || child(n, "sample") != nil
 	}
 	return t
 }

@@ -1,0 +1,60 @@
+package state
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+func TestRoundsTakeNoRoom(t *testing.T) {
+	const rounds, collect = 1000, pb.StageInput_STAGE_INPUT_COLLECT
+	step := &pb.RepeatStep{Before: 2, First: 3, After: 3, Last: 4, MaxRounds: rounds}
+	p := &pb.Plan{Fragments: []*pb.Fragment{{Extent: 1}}, Stages: []*pb.StagePlan{
+		{}, {Input: collect},
+		{Input: collect, Reads: []*pb.Read{{Stages: []uint32{1, 2}}}},
+		{Input: collect, Replans: true, Steps: []*pb.Step{{Processor: &pb.Step_Repeat{Repeat: step}}}},
+		{Input: collect, Reads: []*pb.Read{{Stages: []uint32{3}}}},
+	}}
+	s := New()
+	apply := func(f Fact) {
+		if err := s.Apply(f); err != nil {
+			t.Fatal(err)
+		}
+	}
+	at := func(stage int) plan.Range { return plan.Range{Job: 1, Stage: stage, To: 1} }
+	done := func(stage int, object string) {
+		apply(&facts.RangeDone{Kind: plan.KindProcess, Range: at(stage).Proto(), Output: &pb.Output{Object: object, Bytes: 1}})
+	}
+	apply(&facts.JobAdded{Settings: &facts.Settings{}})
+	apply(&facts.RangeDone{Kind: plan.KindPlan, Range: at(0).Proto(), Plan: p})
+	done(1, "links")
+	done(2, "ranks")
+	j, first := s.Job(1), len(s.Snapshot())
+	for round := 1; round < rounds; round++ {
+		ranks := fmt.Sprint("ranks", round)
+		done(3, ranks)
+		done(4, "")
+		var kept []string
+		for o := range j.Objects() {
+			kept = append(kept, o.Object)
+		}
+		if !slices.Equal(kept, []string{"links", ranks}) {
+			t.Fatalf("after round %d, the job keeps %v", round, kept)
+		}
+		if !s.Holds(at(3), ranks) {
+			t.Fatal("a worker that repeats its outcome would be told to delete the state")
+		}
+	}
+	if last := len(s.Snapshot()); last > first+50 {
+		t.Errorf("the snapshot has grown from %d to %d bytes", first, last)
+	}
+	done(3, "result")
+	done(4, "")
+	if current, _ := j.Current(); current != 5 || j.Stages[3].Total().Batches != rounds {
+		t.Errorf("the job is in stage %d after %d rounds, want 5 after %d", current, j.Stages[3].Total().Batches, rounds)
+	}
+}

@@ -1,0 +1,143 @@
+package planner
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+)
+
+// A query that needs an earlier stage's output by a key is planned with a copy: a stage that reads the
+// output, and writes it again with the key. When all readers are known, the earlier stage writes the key
+// itself if it can. All queries that need this key then read its partitions, and their copies are removed.
+
+// reuseKeys removes the copies for which another output has the key.
+func (b *builder) reuseKeys() {
+	if len(b.copies) == 0 {
+		return
+	}
+	for n := uint32(1); int(n) < len(b.stages); n++ {
+		b.giveKey(b.writersWith(n))
+		b.shareCopies(n)
+	}
+	var needed []*pb.StagePlan
+	for i, stage := range b.stages {
+		if b.copies[stage] == "" || len(b.readersOf(uint32(i+1))) > 0 {
+			needed = append(needed, stage)
+		}
+	}
+	b.reorder(needed)
+}
+
+// writersWith returns the stages that must have the same key as a stage: the two that write an iteration's
+// state, or only the stage itself.
+func (b *builder) writersWith(n uint32) []uint32 {
+	for _, step := range b.repeats() {
+		if n == step.GetBefore() || n == step.GetAfter() {
+			return []uint32{step.GetBefore(), step.GetAfter()}
+		}
+	}
+	return []uint32{n}
+}
+
+// copiesOf returns the copies of a stage's output that can be removed. A copy beyond a ReplanStep stays,
+// because a new plan may not have it, and must begin with the same stages.
+func (b *builder) copiesOf(from uint32) []uint32 {
+	return slices.DeleteFunc(b.readersOf(from), func(n uint32) bool {
+		stage, readers := b.stages[n-1], b.readersOf(n)
+		onlyCopies := b.copies[stage] != "" && len(stage.GetSteps()) == 1 && len(b.producersOf(n)) == 1
+		return !onlyCopies || len(readers) == 0 || b.replansBetween(from, lastOf(readers))
+	})
+}
+
+// replansBetween reports whether the job may be planned again after one stage, and before another ends.
+func (b *builder) replansBetween(from, to uint32) bool {
+	return slices.ContainsFunc(b.stages[from:to], func(s *pb.StagePlan) bool {
+		return len(s.GetSteps()) > 0 && s.GetSteps()[0].GetReplan() != nil
+	})
+}
+
+// giveKey makes the writers of a table add the key of most of its copies.
+func (b *builder) giveKey(writers []uint32) {
+	byKey, key := map[string][]uint32{}, ""
+	for _, w := range writers {
+		for _, n := range b.copiesOf(w) {
+			own := b.copies[b.stages[n-1]]
+			if byKey[own] = append(byKey[own], n); len(byKey[own]) > len(byKey[key]) {
+				key = own
+			}
+		}
+	}
+	if key == "" {
+		return
+	}
+	var others []uint32 // the readers of the state before a round also get the outputs of the state after it
+	for _, w := range writers {
+		others = slices.DeleteFunc(append(others, b.readersOf(w)...), func(n uint32) bool { return slices.Contains(byKey[key], n) })
+		if !b.mayTakeKey(w, others) {
+			return
+		}
+	}
+	for _, w := range writers {
+		query := lastQuery(b.stages[w-1])
+		query.Query, query.Result = derive.WithPartition(query.GetQuery(), query.GetResult(), key)
+		query.OnlySelects, b.stages[w-1].Output = false, pb.OutputKind_OUTPUT_KIND_KEYED
+	}
+	for _, n := range byKey[key] {
+		b.redirect(n, b.producersOf(n)[0])
+	}
+}
+
+// mayTakeKey reports whether a stage can sort its outputs by a key that some other readers don't need.
+func (b *builder) mayTakeKey(n uint32, others []uint32) bool {
+	stage := b.stages[n-1]
+	plain := stage.GetOutput() == pb.OutputKind_OUTPUT_KIND_ARROW && stage.GetCombine() == nil && stage.PrefixLimit == nil
+	if !plain || stage.GetCalls() != nil || len(lastQuery(stage).GetResult()) == 0 {
+		return false
+	}
+	return len(others) == 0 || b.isUnordered(n)
+}
+
+// isUnordered reports whether the order of a stage's records is that of a hash exchange, which means nothing.
+func (b *builder) isUnordered(n uint32) bool {
+	stage := b.stages[n-1]
+	isOther := func(step *pb.Step) bool { return step.GetSql() == nil }
+	if stage.GetInput() != pb.StageInput_STAGE_INPUT_PARTITIONS || slices.ContainsFunc(stage.GetSteps(), isOther) {
+		return false
+	}
+	return stage.GetReads()[0].GetMode() == pb.ReadMode_READ_MODE_HASH
+}
+
+// shareCopies replaces each copy of a stage's output by an earlier one that has its key and its columns.
+func (b *builder) shareCopies(from uint32) {
+	copies := b.copiesOf(from)
+	for i, n := range copies {
+		covers := func(earlier uint32) bool { return b.covers(b.stages[earlier-1], b.stages[n-1]) }
+		if at := slices.IndexFunc(copies[:i], covers); at >= 0 {
+			b.redirect(n, copies[at])
+		}
+	}
+}
+
+// covers reports whether one copy of a table can stand for another.
+func (b *builder) covers(one, other *pb.StagePlan) bool {
+	lacks := func(c *pb.Column) bool { return format.Find(lastQuery(one).GetResult(), c.GetName()) == nil }
+	keepsOrder := derive.KeepsOrder(lastQuery(one).GetQuery()) || !derive.KeepsOrder(lastQuery(other).GetQuery())
+	return b.copies[one] == b.copies[other] && keepsOrder && !slices.ContainsFunc(lastQuery(other).GetResult(), lacks)
+}
+
+// redirect makes the readers of one stage read another. Queries find their columns by name.
+func (b *builder) redirect(from, to uint32) {
+	for _, n := range b.readersOf(from) {
+		b.stages[n-1].Reads = b.readsOf(n)
+		for _, read := range b.stages[n-1].GetReads() {
+			if at := slices.Index(read.GetStages(), from); at >= 0 {
+				read.Stages[at] = to
+			}
+		}
+	}
+}
+
+// lastQuery returns a stage's last step if it is a query, and otherwise nil.
+func lastQuery(stage *pb.StagePlan) *pb.SqlStep { return lastOf(stage.GetSteps()).GetSql() }

@@ -1,0 +1,60 @@
+package planner
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// readsOf returns the reads of a stage, numbered from 1. A stage that names no input reads all outputs of the
+// previous stage.
+func (b *builder) readsOf(n uint32) []*pb.Read {
+	if stage := b.stages[n-1]; len(stage.GetReads()) > 0 || stage.GetInput() != pb.StageInput_STAGE_INPUT_COLLECT {
+		return stage.GetReads()
+	}
+	return []*pb.Read{{Stages: []uint32{n - 1}, Mode: pb.ReadMode_READ_MODE_ALL}}
+}
+
+// producersOf returns the stages that a stage reads.
+func (b *builder) producersOf(n uint32) (producers []uint32) {
+	for _, read := range b.readsOf(n) {
+		producers = append(producers, read.GetStages()...)
+	}
+	return producers
+}
+
+// readersOf returns the stages that read a stage, ascending.
+func (b *builder) readersOf(from uint32) (readers []uint32) {
+	for n := from + 1; int(n) <= len(b.stages); n++ {
+		if slices.Contains(b.producersOf(n), from) {
+			readers = append(readers, n)
+		}
+	}
+	return readers
+}
+
+// reorder gives the stages a new order, which may lack stages without readers. It updates the numbers in the
+// stages, except RepeatStep.first, which hoist sets. No stored table can be read afterwards.
+func (b *builder) reorder(stages []*pb.StagePlan) {
+	moved := func(n uint32) uint32 { return uint32(slices.Index(stages, b.stages[n-1]) + 1) }
+	for i, stage := range b.stages {
+		n := uint32(i + 1)
+		if n > 1 && moved(n-1)+1 != moved(n) {
+			stage.Reads = b.readsOf(n)
+		}
+		for _, read := range stage.GetReads() {
+			read.Stages = slices.Clone(read.GetStages()) // reads may share the list
+			for k, from := range read.GetStages() {
+				read.Stages[k] = moved(from)
+			}
+		}
+		for _, step := range stage.GetSteps() {
+			if r := step.GetRepeat(); r != nil {
+				r.Before, r.After, r.Last = moved(r.GetBefore()), moved(r.GetAfter()), moved(n)
+			} else if r := step.GetReplan(); r != nil {
+				r.Stage = moved(n)
+			}
+		}
+	}
+	b.stages, b.stored = stages, nil
+}

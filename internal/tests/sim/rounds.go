@@ -1,0 +1,51 @@
+package sim
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// drawRoundEnd draws the stage that repeats some stages after the first state.
+func (w *world) drawRoundEnd(before uint32, length int) *pb.StagePlan {
+	step := &pb.RepeatStep{
+		Before: before, First: before + 1, After: before + uint32(w.pick(1, length)), Last: before + uint32(length) + 1,
+		MaxRounds: uint32(w.pick(1, 3)),
+	}
+	steps := []*pb.Step{{Processor: &pb.Step_Repeat{Repeat: step}}}
+	return &pb.StagePlan{Name: "repeat", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true, Steps: steps}
+}
+
+// nextRound follows the end of a round, and reports whether another one begins. The round's work is
+// forgotten then, so an old output that counts later is a fault.
+func (b *checker) nextRound(j *jobModel, f *facts.RangeDone) bool {
+	step := plan.RepeatOf(j.plan.Stages[f.Range.Stage-1])
+	rounds, result := j.stages[step.Last-1].rounds+1, j.stages[step.After-1]
+	if f.Last || rounds == step.MaxRounds {
+		return false
+	}
+	b.w.note("round")
+	j.setTail(int(step.First-1), j.plan.Stages[step.First-1:])
+	j.stages[step.Before-1], j.stages[step.Last-1].rounds = result, rounds
+	return true
+}
+
+// nextRoundReads reports whether another round of an iteration would need a stage's outputs.
+func (j *jobModel) nextRoundReads(stage int) bool {
+	from := uint32(stage)
+	reads := func(r *pb.Read) bool { return slices.Contains(r.Stages, from) }
+	for i, s := range j.plan.Stages {
+		step := plan.RepeatOf(s)
+		if step == nil || j.stages[i].complete() {
+			continue
+		}
+		for n := step.First; n <= step.Last; n++ {
+			if from == step.After || from < step.Before && slices.ContainsFunc(readsOf(j.plan, int(n)), reads) {
+				return true
+			}
+		}
+	}
+	return false
+}

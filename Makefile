@@ -43,7 +43,7 @@ tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB
 	GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
 
 rounds: ## Compare 1,000 rounds of PageRank with DuckDB, with a worker and the coordinator killed.
-	LONG_TESTS=1 go test ./cmd/millrace -run TestPageRankSurvivesKills -rounds=1000 -v -timeout 0
+	LONG_TESTS=1 go test ./cmd/millrace -run TestPageRankSurvivesKills -pagerank-rounds=1000 -v -timeout 0
 
 buckets: ## Test buckets at full size: 100,000 objects, and a fault at every request.
 	LONG_TESTS=1 BUCKET_TESTS=full go test -run Bucket -timeout 0 ./...

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-var pageRankRounds = flag.Int("rounds", 6, "the rounds of TestPageRankSurvivesKills")
+var pageRankRounds = flag.Int("pagerank-rounds", 6, "the rounds of TestPageRankSurvivesKills")
 
 // A page's age is the sum of its ranks in all rounds. Ranks converge, and so would hide a lost or doubled round.
 const pageRankJob = `

@@ -57,6 +57,10 @@ const GuessNotePrefix = "guessed "
 // UniteNotePrefix starts the note about Parquet or Arrow files whose columns differ.
 const UniteNotePrefix = "united files that differ by column name: "
 
+// BroadcastNotePrefix starts a note about a broadcast that is larger than a slot's memory. A stage that plans the
+// job again reports it as the name of a counter.
+const BroadcastNotePrefix = "each batch reads all of "
+
 // RestartNotePrefix starts the note of a job that has restarted.
 const RestartNotePrefix = "started again: "
 

@@ -2,7 +2,9 @@ package view
 
 import (
 	"fmt"
+	"maps"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -78,11 +80,16 @@ func WithoutDurations(text string) string { return durations.ReplaceAllString(te
 // Warnings returns the job's notes that the user sees without asking for the plan.
 func Warnings(job *pb.Job) (warnings []string) {
 	for _, note := range job.GetNotes() {
-		for _, prefix := range []string{api.RestartNotePrefix, api.SkipNotePrefix, api.GuessNotePrefix, api.UniteNotePrefix, api.ChangeNotePrefix} {
+		for _, prefix := range []string{api.RestartNotePrefix, api.SkipNotePrefix, api.GuessNotePrefix, api.UniteNotePrefix, api.ChangeNotePrefix, api.BroadcastNotePrefix} {
 			if strings.HasPrefix(note, prefix) {
 				warnings = append(warnings, note)
 				break
 			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(job.GetStats().GetCounters().GetCustom())) {
+		if strings.HasPrefix(name, api.BroadcastNotePrefix) {
+			warnings = append(warnings, name)
 		}
 	}
 	return warnings

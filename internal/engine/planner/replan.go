@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -91,6 +92,11 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	}
 	if slices.EqualFunc(plan.Stages[:done], old.Stages[:done], func(a, b *pb.StagePlan) bool { return proto.Equal(a, b) }) {
 		a.Replan(plan.Stages[done:])
+		for _, note := range plan.GetNotes() {
+			if strings.HasPrefix(note, api.BroadcastNotePrefix) && !slices.Contains(old.GetNotes(), note) {
+				a.Count(note, 1)
+			}
+		}
 	}
 	return nil
 }

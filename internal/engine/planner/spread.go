@@ -97,6 +97,13 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 		Measures: measures, Measured: b.measured[min(b.measures(), len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
 		Repeats: b.inRound,
 	})
+	if len(stages) == 0 && d.Kind != derive.One { // the derivation splits only the input
+		for _, t := range tables[1:] {
+			if t.Bytes > max(b.deps.SlotBytes, largeBytes) {
+				b.noteBroadcast(t)
+			}
+		}
+	}
 	if len(stages) == 1 && stages[0].One && stages[0].Input.Relation == tables[0] {
 		return nil, stages[0].Reason, err
 	}
@@ -159,14 +166,14 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 	return b.answer(last.Query, last.Input.Columns, d, last.Reason)
 }
 
-// noteBroadcast warns of a broadcast that is larger than a slot's memory.
+// noteBroadcast warns of a broadcast that is larger than a slot's memory. The note fits in the name of a counter.
 func (b *builder) noteBroadcast(table *derive.Relation) {
-	name := "the table " + cmp.Or(table.Name, b.plan.GetTable().GetName(), "input")
+	const longest = 20
+	name := api.Clip(cmp.Or(table.Name, b.plan.GetTable().GetName(), "input"), longest)
 	if len(table.Stages) > 0 {
-		name = "an intermediate result"
+		name = "a subquery or join"
 	}
-	note := "stage " + b.name + ": each batch reads all of " + name + ", which may exceed a slot's memory; " +
-		"only a join by = divides both of its sides (write NOT EXISTS for NOT IN)"
+	note := api.BroadcastNotePrefix + name + ", which may not fit in memory; a join by = divides it"
 	if !slices.Contains(b.plan.Notes, note) {
 		b.plan.Notes = append(b.plan.Notes, note)
 	}

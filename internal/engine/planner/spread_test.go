@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // graphOf describes stages by their inputs and the modes of their reads.
@@ -80,6 +81,31 @@ func TestLargeQueries(t *testing.T) {
 			if got := graphOf(plan.GetStages()); err != nil || got != want {
 				t.Errorf("%s\nwith %d slots: got %s (%v), want %s", c.job, slots, got, err, want)
 			}
+		}
+	}
+}
+
+func TestLargeTablesAreBroadcastOnlyWithANote(t *testing.T) {
+	longtest.Skip(t)
+	t.Chdir(awkward.Folder(t))
+	largeCSV(t, "a.csv", 300<<30)
+	largeCSV(t, "b.csv", 200<<30)
+	largeCSV(t, "c.csv", 100<<30)
+	for on, want := range map[string]string{
+		"a.id = b.id JOIN 'c.csv' c ON b.few = c.id": "source, source, partitions hash[2] hash[1], source, partitions hash[4] hash[3], partitions hash[5]",
+		"a.id + 1 = b.id": "source, source, partitions hash[1] hash[2], partitions hash[3]",
+		"a.id < b.id":     "source, partitions hash[1]; each batch reads all of b, which may not fit in memory; a join by = divides it",
+	} {
+		job := jobOf(t, `stages: [{sql: "SELECT a.few, count(*) FROM input a JOIN b ON `+on+` GROUP BY ALL"}]`)
+		plan, err := Plan(t.Context(), job, Deps{FleetSlots: 1000, SlotBytes: 2 << 30})
+		got := graphOf(plan.GetStages())
+		for _, note := range plan.GetNotes() {
+			if strings.HasPrefix(note, api.BroadcastNotePrefix) {
+				got += "; " + note
+			}
+		}
+		if err != nil || got != want {
+			t.Errorf("%s:\n got %s (%v)\nwant %s", on, got, err, want)
 		}
 	}
 }

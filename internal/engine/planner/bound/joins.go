@@ -110,12 +110,6 @@ func compared(kind string, left, right meaning) []meaning {
 	return []meaning{digest(kind, left, right)}
 }
 
-// Groupings counts the operators of a plan that need several rows at once, other than joins.
-func (p *Plan) Groupings() (n int) {
-	p.root.each(func(o *operator) { n += min(len(o.groups), 1) })
-	return n
-}
-
 // implied returns the equalities between columns that hold wherever a condition is true, as in all parts of an OR.
 func (m *meanings) implied(e object, in []columnID) (found []object) {
 	id := func(e object) meaning {

@@ -11,7 +11,7 @@ import (
 
 // One stage has one key. A query that needs several stores a part of a FROM first, with the conditions on it and
 // the keys that the rest computes from it. The rest is then planned in the same way. The part is written as a
-// subquery (joined.go), and is used only if the query's bound plan keeps its meaning.
+// subquery (nest.go), and is used only if the query's bound plan keeps its meaning.
 
 // tableNumber is the field in which a table keeps its number in the bound plan while it moves.
 const tableNumber = "query_location"
@@ -229,7 +229,7 @@ func (r *rewriting) storeUsed(ctx context.Context, g *joinGraph, part subjoin, i
 		}
 	}
 	inner["select_list"] = items
-	isAll := len(tablesBelow(r.root)) == 1 && rest.Groupings() == 0
+	isAll := len(tablesBelow(r.root)) == 1 && rest.IsPlain()
 	if isAll || len(part.tables) == len(g.tables) && !r.isLight(ctx, inner) {
 		return unsplittable("the part is no easier to divide than the query")
 	}

@@ -41,6 +41,10 @@ func TestSeveralKeysNeedNoBroadcast(t *testing.T) {
 		"SELECT v, w, h FROM input a ASOF JOIN b USING (s, id) JOIN c ON c.id = w",
 		"SELECT v, w FROM input a JOIN b ON upper(a.s) = upper(b.s)",
 		"SELECT v, coalesce(w, 0) FROM input a LEFT JOIN b ON v + 1 = coalesce(w, 0)",
+		// The key can be computed only for the rows that the other condition keeps.
+		"SELECT v, w FROM input a LEFT JOIN b ON b.s = 'v3' AND v = replace(b.s, 'v3', '3')::INTEGER",
+		"SELECT v FROM input a ANTI JOIN b ON w > 9 AND v = w + 1",
+		"SELECT v FROM input a SEMI JOIN b ON w > 9 AND v = w + 1",
 		"FROM (SELECT v + 1 AS x FROM input) JOIN (SELECT w * 2 AS x FROM b) USING (x)",
 		"SELECT v, w FROM input a JOIN b ON a.k = b.k AND v > 30 OR b.k = a.k AND w < 9",
 		"SELECT id FROM input WHERE v + 1 IN (SELECT w * 2 FROM b)",

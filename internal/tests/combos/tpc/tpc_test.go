@@ -56,6 +56,7 @@ type trial struct {
 
 	lock          sync.Mutex // of the counts
 	planned, ways int
+	chained       int // queries that exchange the result of a join for another join
 	// The queries that read their largest table, or any large table, without splitting it.
 	largestWhole, anyWhole []int
 }
@@ -79,6 +80,10 @@ func (r *trial) summarize(t *testing.T) {
 	split := r.planned - len(r.largestWhole)
 	t.Logf("%d of %d queries split their largest table; the others: %v", split, r.planned, r.largestWhole)
 	t.Logf("%d of %d queries split all their large tables; the others: %v", r.planned-len(r.anyWhole), r.planned, r.anyWhole)
+	t.Logf("%d queries join on several keys in turn", r.chained)
+	if r.planned == r.queries && len(r.large) > 1 && r.chained == 0 {
+		t.Error("some queries must join on several keys in turn")
+	}
 	t.Logf("%d ways were forced", r.ways)
 	if r.planned == r.queries && split < r.minSplit {
 		t.Errorf("at least %d queries must split their largest table", r.minSplit)
@@ -148,12 +153,29 @@ func (r *trial) count(number int, query string, plan *pb.Plan) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	r.planned++
+	if chainsJoins(plan.GetStages()) {
+		r.chained++
+	}
 	if len(large) > 0 && whole(large[0]) {
 		r.largestWhole = append(r.largestWhole, number)
 	}
 	if slices.ContainsFunc(large, whole) {
 		r.anyWhole = append(r.anyWhole, number)
 	}
+}
+
+// chainsJoins reports whether a join of exchanged tables reads the keyed output of another.
+func chainsJoins(stages []*pb.StagePlan) bool {
+	joined := func(s *pb.StagePlan) []*pb.Read {
+		reads := slices.DeleteFunc(slices.Clone(s.GetReads()), func(r *pb.Read) bool { return r.GetMode() != pb.ReadMode_READ_MODE_HASH })
+		if len(reads) < 2 {
+			return nil
+		}
+		return reads
+	}
+	return slices.ContainsFunc(stages, func(s *pb.StagePlan) bool {
+		return slices.ContainsFunc(joined(s), func(r *pb.Read) bool { return joined(stages[r.GetStages()[0]-1]) != nil })
+	})
 }
 
 // result is the result of a job, and its final plan.

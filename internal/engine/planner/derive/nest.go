@@ -1,0 +1,180 @@
+package derive
+
+import (
+	"context"
+	"maps"
+	"regexp"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// prune returns a copy of a FROM with other leaves. It leaves out those for which replace returns nil.
+func prune(from node, replace func(leaf node) node) node {
+	if kind(from) != "JOIN" {
+		return replace(from)
+	}
+	left, right := prune(child(from, "left"), replace), prune(child(from, "right"), replace)
+	switch {
+	case left == nil:
+		return right
+	case right == nil:
+		return left
+	}
+	join := maps.Clone(from)
+	join["left"], join["right"], join["condition"] = left, right, copyValue(from["condition"])
+	return join
+}
+
+// nest returns a copy of a SELECT in which a subjoin is the subquery inner, in the place of one of its tables. It
+// also reports whether that subquery computes keys.
+func (s *spreader) nest(j *joined, part subjoin, place string) (outer, inner node, computes bool) {
+	outer, inner = copyOf(j.query), selectNode(nil, nil)
+	from, ref := child(outer, "from_table"), subqueryRef(nil, s.newName())
+	inner["from_table"] = prune(from, func(leaf node) node {
+		if slices.Contains(part.tables, alias(leaf)) {
+			return leaf
+		}
+		return nil
+	})
+	outer["from_table"] = prune(from, func(leaf node) node {
+		if alias(leaf) == place {
+			return ref
+		} else if slices.Contains(part.tables, alias(leaf)) {
+			return nil
+		}
+		return leaf
+	})
+	holder, clause := outer, "where_clause"
+	if part.optional {
+		holder, clause = find(outer, func(n node) bool { return sameNode(n, ref) })[0].parent.node, "condition"
+	}
+	filters := !part.optional || text(holder, "join_type") != "FULL" && sameNode(child(holder, "right"), ref)
+	var moved, rest []node
+	for i, c := range conjuncts(child(holder, clause)) {
+		wanted := !s.readsLarge(c) || slices.Contains(part.tests, i)
+		if wanted && filters && j.isOver(c, part.tables) {
+			moved = append(moved, c)
+		} else {
+			rest = append(rest, c)
+		}
+	}
+	setWhere(inner, moved)
+	if holder[clause] = nil; len(rest) > 0 {
+		holder[clause] = conjunction(rest)
+	}
+	if !part.optional {
+		rest = conditionsIn(outer)
+	}
+	keys := j.keysOver(outer, rest, part)
+	inner["select_list"] = j.export(outer, alias(ref), part.tables, keys)
+	child(ref, "subquery")["node"] = inner
+	return outer, inner, len(keys) > 0
+}
+
+// conditionsIn returns the conjuncts of each ON and WHERE in a query, at any depth.
+func conditionsIn(query node) (conditions []node) {
+	for n := range objects(query) {
+		conditions = slices.Concat(conditions, conjuncts(child(n, "condition")), whereOf(n))
+	}
+	return conditions
+}
+
+// keysOver returns the expressions over a subjoin by which the rest of a SELECT groups, or joins in some
+// conditions. Only a column can be the key of an exchange. An expression inside a CASE or an OR stays there, since
+// it may fail for other rows.
+func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []node) {
+	isKey := func(e node) bool {
+		isColumn := class(e) == "COLUMN_REF" && len(names(e)) <= 2
+		return !isColumn && j.isOver(e, part.tables) && !anywhere(e, isClass("SUBQUERY"))
+	}
+	for _, n := range conditions {
+		left, right := child(n, "left"), child(n, "right")
+		if isEquality(n) && anywhere(left, isClass("COLUMN_REF")) && anywhere(right, isClass("COLUMN_REF")) {
+			keys = append(keys, left, right)
+		} else if text(n, "comparison_type") == "COMPARE_EQUAL" { // IN
+			keys = append(keys, child(n, "child"))
+		}
+	}
+	keys = slices.DeleteFunc(keys, func(e node) bool { return part.value != nil || !isKey(e) }) // they may be inside the value
+	if len(part.tables) < len(j.tables) {
+		return keys
+	}
+	wanted := map[string]bool{canonical(part.value): true}
+	for _, e := range j.groupKeys {
+		wanted[canonical(e)] = isKey(e) && outer["where_clause"] == nil
+	}
+	walkHere([]any{outer["select_list"], outer["where_clause"], outer["group_expressions"], outer["having"], outer["qualify"], outer["modifiers"]}, func(n node) bool {
+		found := class(n) != "" && wanted[canonical(n)]
+		if found {
+			keys = append(keys, n)
+		}
+		return !found
+	})
+	return keys
+}
+
+// groupKeys returns the expressions in the GROUP BY of a SELECT, or else in its PARTITION BY clauses.
+func (s *spreader) groupKeys(ctx context.Context, query node) (keys []node) {
+	plan, err := s.boundPlan(ctx, query)
+	if err != nil {
+		return nil
+	}
+	if outer := plan.Select(); outer.Records != nil {
+		for i, item := range nodes(query, "select_list") {
+			if outer.IsKey(i) {
+				keys = append(keys, item)
+			}
+		}
+		return append(keys, nodes(query, "group_expressions")...)
+	}
+	walkHere([]any{query["select_list"], query["qualify"]}, func(n node) bool {
+		keys = append(keys, nodes(n, "partitions")...)
+		return true
+	})
+	return keys
+}
+
+// computedKey starts the names of the keys that a subjoin computes.
+const computedKey = "__expression"
+
+var computedKeys = regexp.MustCompile(computedKey + `[0-9_]*`)
+
+// export makes a SELECT read some keys, and the columns of some tables, from a subquery with a name. It returns
+// that subquery's select list.
+func (j *joined) export(outer node, name string, tables []string, keys []node) (items []any) {
+	var exported []string
+	known := map[string]string{}
+	add := func(e node, as string) string {
+		id := canonical(e)
+		if known[id] == "" {
+			exported = reader.Distinct(append(exported, as))
+			known[id] = exported[len(items)]
+			items = append(items, aliased(copyOf(e), known[id]))
+		}
+		return known[id]
+	}
+	for _, e := range keys {
+		if len(j.named(e)) > 0 { // a key may be listed twice
+			overwrite(e, aliased(column(name, add(e, computedKey)), e["alias"]))
+		}
+	}
+	for n := range objects(outer) {
+		if parts := names(n); slices.Contains(tables, j.tableOf(n)) {
+			n["column_names"] = listOf(append([]string{name, add(column(parts[:2]...), parts[1])}, parts[2:]...))
+		}
+	}
+	unresolved := map[string]bool{}
+	for n := range objects(outer) {
+		unresolved[plainName(n)] = true
+	}
+	every := anywhere(outer, func(n node) bool { return n["columns"] == true })
+	for _, table := range tables {
+		for _, c := range j.columns[table] {
+			if every || unresolved[fold(c)] || len(items) == 0 {
+				add(column(table, c), c)
+			}
+		}
+	}
+	return items
+}

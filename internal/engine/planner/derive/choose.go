@@ -171,7 +171,8 @@ func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost
 		used, read := float64(bytes[i]), r.readCost(bytes[i])
 		work, exchanged := workCost*used, (read+exchangeCost*used)/slots
 		key, divided := c.Tables[i]
-		if !divided && i != largest && bytes[i] > s.fleet.MemoryBytes { // a join builds on its smaller side
+		streamed := divided || i == largest && len(c.Tables) == 0 // one batch builds its joins on the smaller sides
+		if !streamed && bytes[i] > s.fleet.MemoryBytes {
 			work = spillCost * used
 		}
 		switch {

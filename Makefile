@@ -42,7 +42,8 @@ combos: ## Compare SEEDS random jobs with DuckDB.
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
 	GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
 
-rounds: ## Compare 1,000 rounds of PageRank with DuckDB, with a worker and the coordinator killed.
+rounds: ## Compare random iterations with DuckDB, and 1,000 rounds of PageRank whose processes are killed.
+	LONG_TESTS=1 go test ./internal/cli -run TestRandomIterations -iterations=100 -timeout 0
 	LONG_TESTS=1 go test ./cmd/millrace -run TestPageRankSurvivesKills -pagerank-rounds=1000 -v -timeout 0
 
 buckets: ## Test buckets at full size: 100,000 objects, and a fault at every request.

@@ -84,7 +84,7 @@ func (m *meanings) ofConditions(o *operator) (list []meaning) {
 				add(objects(e, "children")...)
 			case text(e, "expression_class") == "BOUND_COMPARISON":
 				list = append(list, compared(text(e, "type"), m.ofValue(e["left"], o.in), m.ofValue(e["right"], o.in))...)
-			case e != nil:
+			case e != nil && !isTrue(e):
 				list = append(list, m.ofValue(e, o.in))
 			}
 		}
@@ -95,6 +95,11 @@ func (m *meanings) ofConditions(o *operator) (list []meaning) {
 	}
 	slices.Sort(list)
 	return list
+}
+
+// isTrue reports whether a condition is the constant true.
+func isTrue(e object) bool {
+	return text(e, "expression_class") == "BOUND_CONSTANT" && field(e, "value")["value"] == true
 }
 
 // compared returns the meaning of a comparison, whichever side is written first; none if it is always true.
@@ -113,10 +118,10 @@ func compared(kind string, left, right meaning) []meaning {
 // implied returns the equalities between columns that hold wherever a condition is true, as in all parts of an OR.
 func (m *meanings) implied(e object, in []columnID) (found []object) {
 	id := func(e object) meaning {
-		return compared("COMPARE_EQUAL", m.ofValue(e["left"], in), m.ofValue(e["right"], in))[0]
+		return digest(compared(text(e, "type"), m.ofValue(e["left"], in), m.ofValue(e["right"], in)))
 	}
 	switch text(e, "type") {
-	case "COMPARE_EQUAL":
+	case "COMPARE_EQUAL", "COMPARE_NOT_DISTINCT_FROM":
 		if len(referencesIn(e["left"], in)) > 0 && len(referencesIn(e["right"], in)) > 0 {
 			found = []object{e}
 		}
@@ -141,5 +146,17 @@ func (p *Plan) readImplied(o *operator, condition object, in []columnID) {
 	for _, id := range in {
 		m.columns[id] = meaning(strconv.Itoa(int(id))) // two columns of random() differ
 	}
-	p.filter(o, m.implied(condition, in), in)
+	for _, e := range m.implied(condition, in) {
+		left, right := field(e, "left"), field(e, "right")
+		if o.combines != innerJoin { // only an equality between its two sides counts, with the left one first
+			isOf := func(e object, side int) bool { return containsAll(o.children[side].out, referencesIn(e, in)) }
+			if isOf(left, 1) {
+				left, right = right, left
+			}
+			if !isOf(left, 0) || !isOf(right, 1) {
+				continue
+			}
+		}
+		p.compare(o, text(e, "type"), p.value(o, left, in), p.value(o, right, in))
+	}
 }

@@ -361,7 +361,6 @@ func (p *Plan) join(o *operator, n object, in []columnID) {
 	case kind == "INNER" && (o.name == "ASOF_JOIN" || o.name == "DELIM_JOIN"):
 		o.combines = leftJoin
 	case kind == "INNER":
-		p.readImplied(o, field(n, "condition"), in)
 	case kind == "LEFT", kind == "SINGLE":
 		o.combines, o.out = leftJoin, slices.Concat(left, p.nullable(right...))
 	case kind == "SEMI", kind == "ANTI":
@@ -373,6 +372,9 @@ func (p *Plan) join(o *operator, n object, in []columnID) {
 		o.combines, o.out = fullJoin, p.nullable(in...)
 	default:
 		p.fail("it has a join of the type " + kind)
+	}
+	if o.name == "ANY_JOIN" && o.mark < 0 {
+		p.readImplied(o, field(n, "condition"), in)
 	}
 }
 

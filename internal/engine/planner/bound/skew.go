@@ -32,7 +32,7 @@ func (p *Plan) castTables(choice Choice) (n int) {
 
 // equalities returns the equalities of an operator on which divided tables may meet.
 func (c *checker) equalities(o *operator) []equality {
-	plainLeft := o.name == "COMPARISON_JOIN" && text(o.node, "join_type") == "LEFT"
+	plainLeft := (o.name == "COMPARISON_JOIN" || o.name == "ANY_JOIN") && text(o.node, "join_type") == "LEFT"
 	switch {
 	case !c.plainJoins:
 		return o.equal

@@ -73,8 +73,11 @@ func (j *joined) takeConditions(n node, optional bool) []node {
 	full := how == "FULL" || how == "RIGHT" || ref == "POSITIONAL"
 	taken := append(j.takeConditions(child(n, "left"), optional || full), j.takeConditions(child(n, "right"), optional || !inner)...)
 	if inner && !optional {
-		n["condition"], n["ref_type"] = nil, "CROSS"
-		return append(taken, conjuncts(on)...)
+		if always := conjunction(nil); on != nil && canonical(on) != canonical(always) {
+			n["condition"] = always // see keepCrossJoins
+			taken = append(taken, conjuncts(on)...)
+		}
+		return taken
 	}
 	together := aliasesIn(child(n, "right"))
 	if full {

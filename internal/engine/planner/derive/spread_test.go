@@ -256,6 +256,8 @@ func TestSpreadEveryWay(t *testing.T) {
 		"SELECT k, count(*) OVER (PARTITION BY k) FROM input FULL JOIN c USING (k)",
 		"SELECT a.id FROM input a SEMI JOIN b USING (k) ANTI JOIN c USING (g)",
 		"SELECT a.id, b.id, c.id FROM input a, c, b WHERE a.k = b.k AND c.k = b.k AND a.g = c.g",
+		"SELECT count(*) FROM input CROSS JOIN c RIGHT JOIN b ON b.id = c.id",
+		"SELECT count(*), count(w) FROM input a CROSS JOIN unnest([a.k, a.g]) t(u) LEFT JOIN b ON b.k = u",
 		"SELECT a.id, e.id FROM input a LEFT JOIN e USING (k)",
 		"SELECT count(*), max(a.id) FROM e JOIN input a USING (k)",
 		"SELECT id FROM input WHERE k NOT IN (SELECT k FROM b)",

@@ -37,6 +37,8 @@ func TestSeveralKeysNeedNoBroadcast(t *testing.T) {
 		"SELECT v, w, h FROM input a LEFT JOIN b ON a.k = b.k AND w > 9 LEFT JOIN c ON c.id = coalesce(w, 1) WHERE h IS DISTINCT FROM 2",
 		"SELECT v, w, h FROM input a JOIN b USING (k) RIGHT JOIN c ON c.id = w WHERE v IS NULL OR v > 20",
 		"SELECT id, v, w, h FROM input FULL JOIN b USING (id) FULL JOIN c USING (id)",
+		"SELECT v, w, h FROM input a JOIN b USING (k) LEFT JOIN c ON c.id = v AND v > 9",
+		"SELECT v, w FROM input a FULL JOIN b ON b.k = a.k AND v > 9 AND a.g = a.k",
 		"SELECT v FROM input SEMI JOIN b USING (k) ANTI JOIN c USING (id)",
 		"SELECT v, w, h FROM input a ASOF JOIN b USING (s, id) JOIN c ON c.id = w",
 		"SELECT v, w FROM input a JOIN b ON upper(a.s) = upper(b.s)",

@@ -50,7 +50,10 @@ func parse(ctx context.Context, q Querier, query string) ([]any, error) {
 	}
 	var queries []any
 	for _, statement := range nodes(document, "statements") {
-		queries = append(queries, rewrite(statement["node"], keepDouble))
+		queries = append(queries, rewrite(statement["node"], func(n node) (node, bool) {
+			keepCrossJoins(n)
+			return keepDouble(n)
+		}))
 	}
 	return queries, nil
 }
@@ -83,6 +86,19 @@ func serialize(ctx context.Context, q Querier, query string) (document node, err
 		return nil, fmt.Errorf("read the parse tree: %w", err)
 	}
 	return document, nil
+}
+
+// keepCrossJoins writes the CROSS JOINs directly inside another join as JOIN ON true. DuckDB would print a
+// comma, which binds less tightly than that join.
+func keepCrossJoins(n node) {
+	if kind(n) != "JOIN" || text(n, "ref_type") == "CROSS" {
+		return
+	}
+	for _, side := range []node{child(n, "left"), child(n, "right")} {
+		if text(side, "ref_type") == "CROSS" {
+			side["ref_type"], side["condition"] = "REGULAR", conjunction(nil)
+		}
+	}
 }
 
 // keepDouble casts a number like 1e3, which DuckDB would print as a DECIMAL.

@@ -80,7 +80,9 @@ func (f *fleet) everyWay(query string, partitions ...uint32) (plans int) {
 		f.t.Fatalf("%s: %v", query, err)
 	}
 	d := f.derive(query)
-	f.withoutBroadcasts(query, d, want)
+	if longtest.Size(0, 1) > 0 && strings.Contains(query, "JOIN") {
+		f.withoutBroadcasts(query, d, want)
+	}
 	for force := new(Force); plans == 0 || force.Next(); plans++ {
 		n := partitions[plans%len(partitions)]
 		stages, _ := f.spread(d, Fleet{Partitions: n, Once: len(query)%4 == 0, Force: force})

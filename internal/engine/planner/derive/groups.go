@@ -160,7 +160,10 @@ func (g *grouping) unsplit() node {
 			sets[0][i] = i
 		}
 	}
-	query["group_expressions"], query["group_sets"] = terms, listOf(sets)
+	query["group_expressions"], query["group_sets"] = terms, []any{}
+	for _, set := range sets {
+		query["group_sets"] = append(list(query, "group_sets"), listOf(set))
+	}
 	return query
 }
 

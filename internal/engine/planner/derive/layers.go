@@ -17,7 +17,7 @@ import (
 
 // storeLayers stores all layers of a SELECT but the last.
 func (s *spreader) storeLayers(ctx context.Context, query node) error {
-	for mayHaveLayers(query) && s.readsLarge(query) {
+	for mayHaveLayers(query) && s.readsLarge(query) && s.standsAlone(ctx, query) {
 		top, err := s.overLayer(ctx, query)
 		if _, cannot := errors.AsType[unsplittable](err); cannot {
 			return ctx.Err()
@@ -109,7 +109,8 @@ func (s *spreader) overWindows(ctx context.Context, query node, _ *bound.Plan, r
 		return nil, errOneLayer
 	}
 	l := &layer{scope: newScope(query, base), known: map[string]string{}}
-	if l.key = l.firstKey(windowCalls(query)); l.key == "" {
+	calls := windowCalls(query)
+	if l.key = l.firstKey(calls); l.key == "" {
 		return nil, errOneLayer
 	}
 	var items []node
@@ -134,7 +135,7 @@ func (s *spreader) overWindows(ctx context.Context, query node, _ *bound.Plan, r
 	query["select_list"], query["qualify"], query["modifiers"] = l.inner, nil, []any{}
 	top["from_table"] = subqueryRef(query, layerName)
 	child(top, "from_table")["column_name_alias"] = listOf(l.names)
-	if len(windowCalls(query)) == 0 {
+	if moved := len(windowCalls(query)); moved == 0 || moved >= len(calls) {
 		return nil, errOneLayer
 	}
 	return top, nil
@@ -215,13 +216,21 @@ func (l *layer) pass(e node) node {
 	return aliased(column(layerName, l.known[same]), e["alias"])
 }
 
-// passStar adds a star to the layer, and returns the layer's columns for it.
+// passStar adds a star to the layer, and returns its columns as expressions over the layer's. Its REPLACE stays
+// above the layer, since it may have windows, or fail on the rows that QUALIFY drops.
 func (l *layer) passStar(item node, columns []*pb.Column) (refs []node) {
+	replaced := nodes(item, "replace_list")
+	item["replace_list"] = []any{}
 	l.inner = append(l.inner, item)
 	for _, c := range columns {
 		name := l.addName(c.GetName())
 		if refs = append(refs, column(layerName, name)); plainStar(item) && !l.shared[fold(c.GetName())] {
 			l.known[canonical(column(c.GetName()))] = name
+		}
+	}
+	for _, e := range replaced {
+		if i := slices.IndexFunc(columns, func(c *pb.Column) bool { return sameName(c.GetName(), text(e, "key")) }); i >= 0 {
+			refs[i] = l.over(l.resolve(child(e, "value")))
 		}
 	}
 	return refs

@@ -18,6 +18,7 @@ var largeQueries = []string{
 	"SELECT *, count(*) OVER (PARTITION BY a.k) AS n, max(w) OVER (PARTITION BY b.s) FROM input a JOIN b ON a.k = b.k QUALIFY n > 8",
 	"SELECT k, g, rank() OVER (PARTITION BY k ORDER BY sum(v)), max(median(v)) OVER (PARTITION BY g) FROM input GROUP BY k, g",
 	"SELECT max(x) FROM (SELECT count(*) OVER (PARTITION BY k) * count(*) OVER (PARTITION BY s) AS x FROM input)",
+	"SELECT * REPLACE (sum(v) OVER (PARTITION BY k) AS v, sum(v) OVER (PARTITION BY s) AS g) FROM input",
 	"SELECT count(DISTINCT k), count(DISTINCT s), sum(DISTINCT v), count(DISTINCT k) FILTER (g = 1), count(*), avg(v) FILTER (g = 2) FROM input",
 	"SELECT count(DISTINCT k), sum(DISTINCT v), approx_count_distinct(s) FROM input WHERE id < 0",
 	"SELECT count(DISTINCT v) FILTER (g = 1) FROM input",
@@ -83,6 +84,36 @@ func TestEdgesOfLargePlans(t *testing.T) {
 		"SELECT list_transform([1], lambda k: k + v), sum(v) OVER (PARTITION BY k), sum(v) OVER (PARTITION BY g) FROM input",
 	} {
 		f.everyWay(query, 3, 2)
+	}
+}
+
+// TestRewritesComputeNoMore has expressions that fail or differ if they see other rows than in DuckDB.
+func TestRewritesComputeNoMore(t *testing.T) {
+	longtest.Skip(t)
+	f := openFleet(t)
+	const failing, rank = "if(id = 0, 'x', '1')::INTEGER", "rank() OVER (PARTITION BY s ORDER BY id)"
+	for _, query := range []string{
+		"SELECT * REPLACE (" + failing + " AS v), sum(id) OVER (PARTITION BY k) FROM input QUALIFY " + rank + " > 1",
+		"FROM (SELECT " + failing + ", sum(id) OVER (PARTITION BY k), " + rank + " AS r FROM input) WHERE r > 1",
+		"SELECT (SELECT w FROM b WHERE k = a.k), (SELECT h FROM c WHERE id = v) FROM input a WHERE id + 100 IN (SELECT id FROM c)",
+		"SELECT id AS z FROM input JOIN (SELECT w FROM b) ON " + failing + " = w WHERE z > 0",
+		"SELECT sum(DISTINCT id) + sum(DISTINCT -id) FROM input WHERE random() < 0.5",
+		"SELECT count(DISTINCT [k, g]::INTEGER[2]), count(DISTINCT s) FROM input",
+		"SELECT count(DISTINCT [k, g]::INTEGER[2]) FILTER (v > 9) FROM input",
+	} {
+		want, err := f.ask(t.Context(), query)
+		if err != nil {
+			t.Fatalf("%s: %v", query, err)
+		}
+		f.withoutBroadcasts(query, f.derive(query), want)
+	}
+}
+
+func TestWindowsOverRollupKeepPartials(t *testing.T) {
+	f := openFleet(t)
+	d := f.derive("SELECT k, rank() OVER (PARTITION BY g ORDER BY sum(v)) FROM input GROUP BY ROLLUP (k, g)")
+	if stages, reason := f.spread(d, Fleet{Partitions: 2}); len(stages) == 0 || stages[0].One {
+		t.Errorf("one batch reads the input: %s%s", reason, showStages(stages))
 	}
 }
 

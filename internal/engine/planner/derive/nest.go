@@ -104,7 +104,11 @@ func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []n
 	for _, e := range j.groupKeys {
 		wanted[canonical(e)] = isKey(e) && outer["where_clause"] == nil
 	}
-	walkHere([]any{outer["select_list"], outer["where_clause"], outer["group_expressions"], outer["having"], outer["qualify"], outer["modifiers"]}, func(n node) bool {
+	clauses := outer["where_clause"] // the later clauses may fail for the rows that it drops
+	if clauses == nil {
+		clauses = []any{outer["select_list"], outer["group_expressions"], outer["having"], outer["qualify"], outer["modifiers"]}
+	}
+	walkHere(clauses, func(n node) bool {
 		found := class(n) != "" && wanted[canonical(n)]
 		if found {
 			keys = append(keys, n)

@@ -51,11 +51,16 @@ func (s *spreader) qualify(ctx context.Context, query node) map[string][]string 
 		aliases = append(aliases, text(item, "alias"))
 		items = append(items, q.expand(ctx, item, visible)...)
 	}
+	inWhere := slices.Clone(visible) // a condition on an alias must be able to move too
 	for _, item := range items {
 		shown = append(shown, text(item, "alias"))
+		if !anywhere(item, isClass("SUBQUERY")) {
+			inWhere = append(inWhere, binding{name: text(item, "alias"), value: item})
+		}
 	}
 	query["select_list"] = listOf(items)
-	q.resolve(ctx, []any{query["where_clause"], query["group_expressions"], query["qualify"]}, visible, nil)
+	q.resolve(ctx, query["where_clause"], inWhere, nil)
+	q.resolve(ctx, []any{query["group_expressions"], query["qualify"]}, visible, nil)
 	q.resolve(ctx, query["having"], visible, aliases)
 	walk(query["modifiers"], func(n node) bool {
 		if name := plainName(n); class(n) != "" && (name == "" || !hasName(shown, name)) {

@@ -160,10 +160,7 @@ func (s *spreader) prepare(ctx context.Context, query node) error {
 	if err := s.rewriteNotIn(ctx, query); err != nil {
 		return err
 	}
-	if err := s.storeSubqueries(ctx, query); err != nil {
-		return err
-	}
-	return s.storeLayers(ctx, query)
+	return s.storeSubqueries(ctx, query)
 }
 
 // exceedsSlot reports whether some bytes are too many for one batch, so that a feature needs its plan with more

@@ -113,8 +113,8 @@ func (s *spreader) asSelect(ctx context.Context, query node) (node, error) {
 }
 
 // storeSubqueries stores the subqueries that are better computed once, or whose rows could differ
-// from batch to batch. Windows, INTERSECT and EXCEPT over large tables stay, since the query around
-// them may have the same key.
+// from batch to batch. The last layer of windows, INTERSECT and EXCEPT over large tables stay, since the
+// query around them may have the same key.
 func (s *spreader) storeSubqueries(ctx context.Context, query node) error {
 	for _, sub := range subqueriesOf(query) {
 		do := s.storeSubqueries
@@ -125,7 +125,7 @@ func (s *spreader) storeSubqueries(ctx context.Context, query node) error {
 			return err
 		}
 	}
-	return nil
+	return s.storeLayers(ctx, query)
 }
 
 // isBetterStored reports whether a subquery should be a stage of its own, and can be one.

@@ -3,6 +3,7 @@ package derive
 import (
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -16,6 +17,11 @@ const copyName = "__copy"
 
 // distinctValue is an argument whose distinct values the partials carry.
 type distinctValue struct{ sql, typ string }
+
+var arraySize = regexp.MustCompile(`\[\d+\]`)
+
+// hasArray reports whether a value has an array of a fixed size, which DuckDB's CASE can't return.
+func (v distinctValue) hasArray() bool { return arraySize.MatchString(v.typ) }
 
 func isDistinctCall(n node) bool { return n["distinct"] == true }
 
@@ -37,19 +43,25 @@ func (g *grouping) findValues() error {
 		switch {
 		case !a.isDistinct():
 			lists = lists || a.combinesList()
-		case !distinctable[a.name] || len(a.args) != 1:
+		case !distinctable[a.name] || len(a.args) != 1, a.filter != "" && a.value().hasArray():
 			return unsplittable(a.name + " of distinct values needs all records at once")
 		case !slices.Contains(g.values, a.value()):
 			g.values = append(g.values, a.value())
 		}
 	}
-	// A star in WHERE would see the copy's number. Without an exchange by values, copies only add work.
-	mayCopy := g.countsApart() && !contains(g.spot.target["where_clause"], isClass("STAR"))
+	mayCopy := g.mayCopy()
 	if len(g.values) > 1 && !mayCopy {
 		return unsplittable("distinct values of several expressions need all records at once")
 	}
 	g.copies = mayCopy && (len(g.values) > 1 || lists)
 	return nil
+}
+
+// mayCopy reports whether records can be copied. Without an exchange by values, copies only add work.
+func (g *grouping) mayCopy() bool {
+	// A star in WHERE would see the copy's number, and random() would decide on each copy anew.
+	copiesDiffer := contains(g.spot.target["where_clause"], isClass("STAR")) || anywhere(g.spot.target, isVolatile)
+	return g.countsApart() && !copiesDiffer && !slices.ContainsFunc(g.values, distinctValue.hasArray)
 }
 
 // countsApart reports whether the merge removes repeated values in a subquery, which can be spread

@@ -23,6 +23,8 @@ const (
 	repeatFactor = 10
 	// manySlots is the least size of the cluster for which a job that sets its partitions is planned.
 	manySlots = 64
+	// forcedPartitions are so few that the joins of a forced plan split them, as they split frequent keys.
+	forcedPartitions = 31
 )
 
 // estimate returns the size of the values in fragments.
@@ -91,9 +93,13 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	if b.spec.GetBatch().GetPartitions() > 0 {
 		slots = max(slots, manySlots)
 	}
+	partitions := uint32(defaultPartitions)
+	if b.deps.Force != nil {
+		partitions = forcedPartitions
+	}
 	measures := !lenient && !b.graph.repeats && b.deps.Force == nil // a forced plan must be the plan that runs
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
-		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: defaultPartitions, Large: b.large(), Once: lenient, Force: b.deps.Force,
+		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: partitions, Large: b.large(), Once: lenient, Force: b.deps.Force,
 		Measures: measures, Measured: b.measured[min(b.measures(), len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
 		Repeats: b.inRound,
 	})

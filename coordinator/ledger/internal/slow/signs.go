@@ -45,8 +45,10 @@ func batched(s *pb.StagePlan) bool { return s != nil && finite(s) }
 const (
 	idleShare, retryShare, limitShare = 0.3, 0.1, 0.5
 
-	// An outlier has this many times the usual time or records.
+	// An outlier has this many times the usual time.
 	outlier = 5
+	// The batches of an exchange get equal bytes, unless a key prevents it. So a small factor shows skew.
+	skewed = 2
 	// A batch is worth splitting from longBatch or largeBytes, and a key from manyRecords.
 	longBatch, largeBytes, manyRecords = 10 * time.Second, 1 << 20, 1000
 	// A slow worker has less than slowSpeed of the others' speed, in at least leastBatches.
@@ -112,7 +114,7 @@ func skew(e *evidence) finding {
 		return finding{}
 	}
 	perPartition := float64(e.others.records) / float64(e.others.positions)
-	if float64(b.Records) <= outlier*perPartition*float64(b.To-b.From) {
+	if float64(b.Records) <= skewed*perPartition*float64(b.To-b.From) {
 		return finding{}
 	}
 	key := "key"

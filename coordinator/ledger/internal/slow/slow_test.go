@@ -61,6 +61,21 @@ func TestSignsOfManyBatches(t *testing.T) {
 	}
 }
 
+func TestSkewShowsAmongFewBatches(t *testing.T) {
+	read := &pb.Read{Mode: pb.ReadMode_READ_MODE_HASH, Key: "user"}
+	p := &pb.Plan{Stages: []*pb.StagePlan{{Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Reads: []*pb.Read{read}}}}
+	for want, records := range map[string][]int64{"skew": {5000, 0, 2500, 2500}, "": {3100, 2300, 2300, 2300}} {
+		s := Stage{Plan: p, Number: 1, Slots: len(records)}
+		s.lost[Tail] = 3 * time.Second
+		for i, n := range records {
+			s.Done(Batch{From: plan.Position(i), To: plan.Position(i + 1), Records: n, Took: time.Duration(n) * time.Millisecond})
+		}
+		if got := (Findings{}).With(s, Moment{}).Reasons(0); kindsOf(got) != want {
+			t.Errorf("%v: got %v, want %q", records, got, want)
+		}
+	}
+}
+
 func TestSignsOfStreams(t *testing.T) {
 	s := Stage{Plan: &pb.Plan{Stages: []*pb.StagePlan{{Cut: &pb.Cut{Serial: true}}}}, Number: 1}
 	for want, c := range map[string]struct{ lag, gap int64 }{"": {2, 59}, "stream_lag": {9, 0}, "watermark stream_lag": {9, 60}} {

@@ -83,6 +83,7 @@ type work struct {
 	packing       map[plan.Range]bool // the starts of piles that are being packed
 	unpacked      bool                // its inputs are too large for a lease until they are packed
 	tooManyInputs bool                // it reads more than MaxOutputs
+	widened       bool                // see widen
 	pace          pace
 	meter         slow.Stage
 	callPace      cut.CallPace

@@ -60,8 +60,8 @@ type Ask struct {
 	Most plan.Position
 	// Shared is the bytes of other stages' outputs that each batch reads again.
 	Shared int64
-	// UsersCode: the batches run a program or a function, so their size says little about their time.
-	UsersCode bool
+	// Costly: the batches run the user's code or a slow query, so their size says little about their time.
+	Costly bool
 }
 
 // End returns the end of a batch at the start of the free range [from, end). The batch takes the

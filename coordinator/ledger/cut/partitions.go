@@ -30,14 +30,11 @@ func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) pla
 
 // usefulSlots returns the slots that the stage should use. With more, its pieces would be too small.
 func (x Exchange) usefulSlots(s *Sizes, a Ask) int64 {
-	slots, side := int64(max(a.Slots, 1)), s.side(float64(x.Divided))
-	switch {
-	case !x.Keyed:
+	slots := int64(max(a.Slots, 1))
+	if !x.Keyed || a.Costly {
 		return slots
-	case a.UsersCode:
-		return min(slots, codeFactor*side)
 	}
-	return min(slots, side)
+	return min(slots, s.side(float64(x.Divided)))
 }
 
 // manyBatches is the number of batches of a keyed exchange from which they are up to twice as large.

@@ -18,8 +18,6 @@ const (
 	manyPieces = 1_900_000
 	// guessMargin multiplies Sizes.MergeCost if the number of consumers is a guess. A small fleet has fewer.
 	guessMargin = 128
-	// codeFactor allows more consumers if they run the user's code, which takes longer for each byte.
-	codeFactor = 4
 	// fewProducers are allowed for any input, so that the slots of a small machine finish together.
 	fewProducers = 8
 )
@@ -32,7 +30,7 @@ func (s *Sizes) side(bytes float64) int64 {
 // leastProducer returns the smallest batch of a stage with keyed outputs; otherwise 0. It assumes that the
 // outputs are as large as the input.
 func (y *Layout) leastProducer(s *Sizes, a Ask) plan.Position {
-	if !y.keyed || a.UsersCode && a.Speed == 0 {
+	if !y.keyed || a.Costly && a.Speed == 0 {
 		return 0
 	}
 	least := min(float64(y.Total())/float64(max(s.side(y.assumedBytes()), fewProducers)), y.bounds(s).most)

@@ -1,0 +1,61 @@
+package ledger
+
+import (
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// The stages around a small exchange have few batches, which is right only if their time follows their bytes.
+// A costly query, such as a fuzzy join, shows itself only when it runs.
+
+const (
+	// A batch is costly once it has taken costlyTargets times Sizes.Target, and one more for each Sizes.First bytes.
+	costlyTargets = 3
+	// leastWidening is how many batches must replace each costly one, to make up for its lost work.
+	leastWidening = 2
+)
+
+// widen stops a stage's batches and cuts them for all slots, if most of the stage is costly while slots are
+// idle. It does so once.
+func (l *Ledger) widen(k *work) {
+	if !k.sizedByPieces() || k.job.Paused || k.job.user.full() {
+		return
+	}
+	ask := l.askFor(k, 0)
+	ask.Left, ask.Costly = k.durable.Width, true
+	var costly []*task
+	var positions plan.Position
+	for _, span := range k.tasks.List {
+		if t := span.Value; l.isCostly(t) && l.batchEnd(k, t.from, t.to, ask)-t.from <= (t.to-t.from)/leastWidening {
+			costly, positions = append(costly, t), positions+t.to-t.from
+		}
+	}
+	slots := len(costly) + len(k.duplicates) + l.fleet.Free
+	if positions <= k.durable.Width/2 || min(slots, ask.Slots) < leastWidening*len(costly) {
+		return
+	}
+	k.widened, k.pace = true, pace{} // a guess from the bytes read is too high
+	for _, t := range costly {
+		l.cancelRange(k, t.from, t.to, "the batch is divided among idle slots")
+	}
+	l.newWork = true
+	l.requeue(k.job)
+}
+
+// sizedByPieces reports whether the size of an exchange limits the number of the stage's batches.
+func (k *work) sizedByPieces() bool {
+	if k.kind != plan.KindProcess || k.widened || k.runsUsersCode() {
+		return false
+	}
+	return k.cutsAnywhere() && (k.input.Keyed || plan.Keyed(k.plan))
+}
+
+// isCostly reports whether a batch has run without a failure for much longer than its bytes explain.
+func (l *Ledger) isCostly(t *task) bool {
+	if t.phase != taskLeased || t.lease.waits() {
+		return false
+	}
+	s, healthy := &l.cfg.Sizes, t.firstFailure == 0 && !t.isolated
+	return healthy && t.lease.age(l.now)/s.Target >= time.Duration(costlyTargets+l.bytesOf(t)/s.First)
+}

@@ -80,7 +80,7 @@ func (f *fleet) everyWay(query string, partitions ...uint32) (plans int) {
 		f.t.Fatalf("%s: %v", query, err)
 	}
 	d := f.derive(query)
-	if longtest.Size(0, 1) > 0 && strings.Contains(query, "JOIN") {
+	if longtest.Full() && strings.Contains(query, "JOIN") {
 		f.withoutBroadcasts(query, d, want)
 	}
 	for force := new(Force); plans == 0 || force.Next(); plans++ {

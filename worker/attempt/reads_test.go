@@ -120,3 +120,15 @@ func TestAStageReplansWithMeasuredSizes(t *testing.T) {
 		}
 	}
 }
+
+func TestTheEndsOfRoundsDoNotPileUp(t *testing.T) {
+	b := newBench(t)
+	step := &closeCounter{attemptFunc: func(context.Context, *processor.Attempt, processor.Input, processor.Output) error { return nil }}
+	b.Steps = func(*pb.JobContext, *pb.Step) (processor.Step, error) { return step, nil }
+	for round := range uint32(3) {
+		b.done(b.run(job(&pb.Step{Processor: &pb.Step_Repeat{Repeat: &pb.RepeatStep{Round: round + 1}}})))
+	}
+	if step.closed != 3 {
+		t.Errorf("got %d closed steps after 3 rounds, want 3", step.closed)
+	}
+}

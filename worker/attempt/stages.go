@@ -3,6 +3,7 @@ package attempt
 import (
 	"errors"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -62,8 +63,14 @@ func (r *Runner) acquire(job *pb.JobContext, kind pb.LeaseKind, number uint32) (
 		s.open[key] = &stage{links: links, source: r.reader(job, nil)}
 	}
 	found := s.open[key]
-	found.number, found.users, found.ended = number, found.users+1, false
+	found.number, found.users, found.ended = number, found.users+1, endsRound(job.GetStage())
 	return found, nil
+}
+
+// endsRound reports whether a stage ends a round of an iteration. Its steps have the round's number, so no
+// other batch can use them.
+func endsRound(stage *pb.StagePlan) bool {
+	return slices.ContainsFunc(stage.GetSteps(), func(s *pb.Step) bool { return s.GetRepeat() != nil })
 }
 
 func (s *stages) release(used *stage) {

@@ -170,7 +170,7 @@ func (list *exclusions) add(x exclusion) {
 
 // uncut returns the stage's first free range, and whether it may be leased.
 func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
-	if k.unpacked || k.tooManyInputs {
+	if !k.inputsFit() {
 		return 0, 0, false
 	}
 	i := 0
@@ -187,8 +187,11 @@ func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
 // leasable reports whether the position of a ready batch allows leasing it now.
 func (l *Ledger) leasable(t *task) bool {
 	k := t.work
-	return t.from >= k.withheld && t.from <= l.readable(k) && !k.tooManyInputs
+	return t.from >= k.withheld && t.from <= l.readable(k) && k.inputsFit()
 }
+
+// inputsFit reports whether a lease can carry the stage's inputs.
+func (k *work) inputsFit() bool { return !k.unpacked && !k.tooManyInputs }
 
 // isSerial reports whether each batch of the stage needs the previous batch's output.
 func (k *work) isSerial() bool { return k.plan != nil && k.plan.Cut.GetSerial() }

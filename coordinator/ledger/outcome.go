@@ -293,6 +293,10 @@ func (l *Ledger) advance(j *job, k *work, o *pb.Outcome) {
 		l.closeJob(j)
 		return
 	case k.kind == plan.KindMerge && len(k.tasks.List) > 0: // other merges are unfinished
+		if k.unpacked { // an earlier leader's merge may have replaced a pile that they wait for
+			delete(k.packing, plan.Range{Stage: k.stage, From: plan.Position(o.Range.From)})
+			l.packInputs(k)
+		}
 	case k.kind == plan.KindMerge || g.Complete():
 		l.cancelRange(k, 0, endOfInput, "the records before it are enough")
 		l.openStages(j, k)

@@ -16,7 +16,8 @@ import (
 //	keyed=STAGE                       these stages have keyed outputs
 //	calls=[stop][,final][,shared]     the last stage makes calls
 //
-// RULE is late, one, batches:N, records:N, bytes:N, collect or replan. See graphOf for inputs.
+// RULE is late, one, batches:N, records:N, bytes:N, collect, replan or repeat:N, which runs the previous
+// stage N times. See graphOf for inputs.
 func makePlan(a args) *pb.Plan {
 	made := &pb.Plan{}
 	for _, word := range a.list("fragments") {
@@ -44,7 +45,11 @@ func makePlan(a args) *pb.Plan {
 		n, _ := strconv.ParseInt(size, 10, 64)
 		s.Name, s.Output, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), pb.OutputKind_OUTPUT_KIND_BYTES, commits, a.list("requires")
 		s.Cut = &pb.Cut{Rule: rules[rule], Size: n, MaxFiles: uint32(a.num("files")), Serial: serial, LeastBytes: a.num("least")}
-		if s.Replans = rule == "replan"; s.Replans || rule == "collect" {
+		if at := uint32(i); rule == "repeat" {
+			step := &pb.RepeatStep{Before: at - 1, First: at, After: at, Last: at + 1, MaxRounds: uint32(n)}
+			s.Steps = []*pb.Step{{Processor: &pb.Step_Repeat{Repeat: step}}}
+		}
+		if s.Replans = rule == "replan" || rule == "repeat"; s.Replans || rule == "collect" {
 			s.Input = pb.StageInput_STAGE_INPUT_COLLECT
 		}
 		if slices.Contains(a.list("keyed"), strconv.Itoa(i+1)) {

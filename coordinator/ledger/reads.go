@@ -24,6 +24,12 @@ func (k *work) hasRecords() bool { return k.scans() || k.overRecords() }
 // partitioned reports whether the stage's batches are ranges of partitions.
 func (k *work) partitioned() bool { return k.kind == plan.KindProcess && plan.Partitioned(k.plan) }
 
+// repeats reports whether the work is part of a round of an iteration.
+func (k *work) repeats() bool {
+	step := plan.IterationOf(k.job.Plan, k.opens)
+	return step != nil && k.opens >= int(step.First)
+}
+
 // outputs yields the ranges that have an output for a read, each with its stage.
 func (j *job) outputs(r *pb.Read) iter.Seq2[int, *state.Span] {
 	return func(yield func(int, *state.Span) bool) {
@@ -70,13 +76,14 @@ func (l *Ledger) measureInputs(k *work) {
 }
 
 // sharedInlineDivisor lowers MaxInline for a stage with many batches, because each lease carries
-// the inline inputs again.
+// the inline inputs again. It also applies in an iteration: a large lease goes through the store, in an
+// object that no round deletes.
 const sharedInlineDivisor = 32
 
 // packInputs packs a stage's inline inputs if they are too large for a lease.
 func (l *Ledger) packInputs(k *work) {
 	inline, limit := 0, l.cfg.MaxInline
-	if k.hasRecords() || k.partitioned() {
+	if k.hasRecords() || k.partitioned() || k.repeats() {
 		limit /= sharedInlineDivisor
 	}
 	for _, r := range k.reads {

@@ -50,9 +50,14 @@ func TestResultOutlivesItsWorkers(t *testing.T) {
 }
 
 // A dead worker's outputs are still available to the next stage.
-func TestNextStageOutlivesWorkers(t *testing.T) {
+func TestNextStageOutlivesWorkers(t *testing.T) { countDespiteKill(t) }
+
+func TestKeyedExchangeOutlivesWorkers(t *testing.T) { countDespiteKill(t, "--partitions", "16") }
+
+// countDespiteKill runs a keyed function, and kills a worker that has finished one batch and runs another.
+func countDespiteKill(t *testing.T, flags ...string) {
 	c, g := asking(t, 2, "--lease", "10m")
-	id := c.begin("--function", "count", "--batch-records", "1", c.lines("line", 6))
+	id := c.begin(append(flags, "--function", "count", "--batch-records", "1", c.lines("line", 6))...)
 	held := map[string]*question{}
 	for len(held) < 2 {
 		q := g.next()

@@ -84,7 +84,7 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 	switch {
 	case a.Kind == plan.KindExecute:
 		return k.execute()
-	case a.Kind >= plan.KindHalve && k.w.fails(0.03):
+	case a.Kind >= plan.KindHalve && k.w.fails(0.2):
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassUnavailable}), "by chance")
 	case a.Kind == plan.KindHalve:
 		return k.halve(a)

@@ -23,6 +23,10 @@ var dialectHints = []struct{ failure, query, hint string }{
 	{unknownSyntax, `\bwatermark\s+for\b`, "a stream needs no CREATE TABLE: write FROM input, and set the watermark's delay with --late"},
 	{unknownSyntax, `\bfor\s+system_time\b`, "leave out FOR SYSTEM_TIME: a stream joins the current version of a table"},
 	{unknownSyntax, `\bproctime\s*\(`, "in place of PROCTIME(), use now(); a window needs a time in the records, such as kafka_time"},
+	{`(?i)at or near "(anti|semi)"`, `\bleft\s+(anti|semi)\b`, "leave out LEFT: write ANTI JOIN or SEMI JOIN"},
+	{unknownSyntax, `\bgroup\s+by\b[^;]*\bwith\s+(rollup|cube)\b`, "write GROUP BY ROLLUP (a, b) or GROUP BY CUBE (a, b)"},
+	{unknownSyntax, `\blateral\s+view\b`, "in place of LATERAL VIEW explode(tags), write CROSS JOIN unnest(tags) AS t(tag)"},
+	{unknownSyntax, `\b(distribute|cluster|sort)\s+by\b`, "to sort, write ORDER BY; to divide the output by columns, use --partition-by"},
 	{`a window function.*a stream never ends`, `\brow_number\s*\(`,
 		"for the first row of each key, write SELECT DISTINCT ON (id) * FROM input; for the latest value, GROUP BY id with arg_max(value, ts)"},
 	{`a window function.*a stream never ends`, `\blag\s*\(`,
@@ -33,7 +37,7 @@ var dialectHints = []struct{ failure, query, hint string }{
 // missingEnvelope matches the error for a column that other engines fill from a Kafka message.
 const missingEnvelope = `(?i)column "(_|row|kafka_)?(key|headers?|time|timestamp|topic|partition|offset)" not found`
 
-// dialectHint shows how to write a failed query that is in another stream engine's SQL. It returns "" for
+// dialectHint shows how to write a failed query that is in another engine's SQL. It returns "" for
 // other failures. The patterns are compiled here, so that they don't slow down each command's start.
 func dialectHint(message string, spec *pb.JobSpec) string {
 	matches := func(pattern, text string) bool { return regexp.MustCompile(pattern).MatchString(text) }

@@ -50,7 +50,7 @@ result: in the last stage's format
 				reads {stages: 1 mode: READ_MODE_ALL table: "s1"}}
 			stages {input: STAGE_INPUT_SOURCE scan {first: 3 count: 200 table {name: "items" files {format: FORMAT_PARQUET}}}}
 			stages {name: "totals" input: STAGE_INPUT_PARTITIONS partitions: 16384 reason: "both sides are large"
-				reads {stages: 2 mode: READ_MODE_HASH key: "id"} reads {stages: 3 mode: READ_MODE_HASH key: "order_id" table: "s3"}
+				reads {stages: 2 mode: READ_MODE_HASH key: "id" may_split: true} reads {stages: 3 mode: READ_MODE_HASH key: "order_id" table: "s3"}
 				reads {stages: 1 mode: READ_MODE_ALL table: "s1"}
 				steps {sql {query: "join" tables {name: "s1" of_stages: true}
 					tables {name: "nation" files {format: FORMAT_JSON fragments {size_bytes: 5}}}}}}
@@ -63,7 +63,7 @@ plan:
   └─ collect ← stage 5: in 3 batches
      └─ range exchange on total DESC ← stage 4 (totals): in batches by size, of 16,384 partitions
         │  why: both sides are large
-        ├─ hash exchange on id ← stage 2: in batches sized by measured speed
+        ├─ hash exchange on id (splits frequent keys) ← stage 2: in batches sized by measured speed
         │  ├─ split ← table orders: 2 files, at least 20 B, parquet
         │  └─ broadcast ← stage 1: in one batch
         │     │  why: it is small

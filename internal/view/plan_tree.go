@@ -203,6 +203,8 @@ func exchangeName(read *pb.Read, stage *pb.StagePlan) string {
 		key = " on " + Plain(read.GetKey())
 	}
 	switch mode := read.GetMode(); {
+	case mode == pb.ReadMode_READ_MODE_HASH && read.GetMaySplit():
+		return "hash exchange" + key + " (splits frequent keys)"
 	case mode == pb.ReadMode_READ_MODE_HASH:
 		return "hash exchange" + key
 	case mode == pb.ReadMode_READ_MODE_RANGE:

@@ -126,6 +126,8 @@ type merging struct {
 	byKeys bool
 	// nested means that the merge aggregates the groups of a subquery.
 	nested bool
+	// copiesSets means that the merge is written as sets.go explains, and may read the partials several times.
+	copiesSets bool
 	// fewRows means that a partial has one row, or a LIMIT.
 	fewRows bool
 	// sortKey has the terms of ORDER BY if the merge only sorts and limits, and sortShown the user's names in them.

@@ -19,7 +19,7 @@ type spot struct {
 	absorbed []string
 	// root means that the target is the whole query.
 	root bool
-	// largeGroups means that the distinct values of one group may be too many for one batch.
+	// largeGroups means that the distinct values of one group, or the groups of all grouping sets, may be too many for one batch.
 	largeGroups bool
 	// plan is the bound plan of the target alone, and bound the target in it.
 	plan  *bound.Plan

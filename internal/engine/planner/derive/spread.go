@@ -134,7 +134,7 @@ func checkSpread(root node, plan *bound.Plan) error {
 // has no WITH, and is consumed.
 func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 	if !s.readsLarge(query) {
-		return s.oneBatch(ctx, query, "its tables are small")
+		return s.oneBatch(ctx, query, s.whySmall())
 	}
 	written := query // a set operation must not become its own subquery
 	query, err := s.asSelect(ctx, query)
@@ -153,6 +153,14 @@ func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 		err = s.store(ctx, subquery)
 	}
 	return nil, err
+}
+
+// whySmall returns the reason for one batch over small tables.
+func (s *spreader) whySmall() string {
+	if slices.ContainsFunc(s.stages, func(stage *Stage) bool { return stage.Measure != nil && stage.Measure.Bytes == 0 }) {
+		return "its tables count as small, unless an earlier stage measures a large result and plans again"
+	}
+	return "its tables are small"
 }
 
 // prepare stores the parts of a SELECT that are computed first, however the rest is divided.
@@ -176,7 +184,7 @@ func (s *spreader) exceedsSlot(feature string, bytes int64) bool {
 // stages if it fails.
 func (s *spreader) divide(ctx context.Context, query node) (*Stage, error) {
 	if !s.readsLarge(query) {
-		return nil, unsplittable("its tables are small")
+		return nil, unsplittable(s.whySmall())
 	}
 	ways, cannot := s.ways(ctx, query)
 	return s.followFirst(ctx, query, ways, cannot)
@@ -216,8 +224,8 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 		split = s.splitGroups
 	}
 	at := rootSpot(query, w.plan)
-	if w.top == mergeGroups && at.bound.Keys() > 0 && contains(query, isDistinctCall) {
-		at.largeGroups = s.exceedsSlot("distinct values", s.bytesOf(query))
+	if w.top == mergeGroups && at.bound.Keys() > 0 {
+		at.largeGroups = (at.bound.HasSets() || contains(query, isDistinctCall)) && s.exceedsSlot("large groups", s.bytesOf(query))
 	}
 	parts, err := split(ctx, at, columns)
 	if err != nil {
@@ -256,6 +264,11 @@ func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, par
 		partials.sortBy(parts.sortKey)
 		rename(query, partials.Name, s.standFor(division{Read: Read{Relation: partials, Mode: ranged, Key: parts.sortShown}}))
 		return s.emit(ctx, query, "each batch sorts one range of the key")
+	case parts.copiesSets:
+		if partials.partial = false; s.fleet.Measures {
+			partials.Bytes = s.measure(partials)
+		}
+		return s.plan(ctx, query)
 	case parts.nested:
 		return s.plan(ctx, query)
 	case parts.byKeys:

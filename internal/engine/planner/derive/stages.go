@@ -27,6 +27,9 @@ func (g *grouping) takeAllApart(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if g.sets != nil && slices.ContainsFunc(types[:len(g.keys)], hasArray) {
+		g.spot.largeGroups = false
+	}
 	results, err := g.typesOf(ctx, calls)
 	if err != nil {
 		return err
@@ -109,15 +112,34 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	for i := range g.keys {
 		keys = append(keys, quote(keyName(i)))
 	}
-	for i, arguments := range g.groupings {
+	for i := range g.groupings {
 		groupings = append(groupings, groupingName(i))
-		g.merged = append(g.merged, "GROUPING"+keyList(arguments)+" AS "+groupingName(i))
 	}
 	restored := fmt.Sprintf("(SELECT %s FROM batch)", castList(wire, made))
-	partials, by := restored, groupBy(len(keys))
-	withValues := slices.Concat(keys, g.valueNames())
-	if g.countsApart() {
-		partials = "(" + g.combined(restored, withValues, nil) + groupBy(len(withValues)) + ")"
+	groups := g.mergeGroups(restored, keys)
+	if g.copiesSets() {
+		groups = g.mergeSets(restored, made[:len(keys)])
+	}
+	merged, err := g.parseMerge(ctx, g.finalValues(slices.Concat(keys, groupings), groups))
+	top["from_table"] = subqueryRef(merged, "merged")
+	overwrite(g.spot.target, top)
+	reason := "partial aggregates of each batch, merged once"
+	if len(g.values) > 0 {
+		keys, reason = slices.Concat(keys, g.valueNames()), "distinct values and "+reason
+	}
+	return &Derivation{
+		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
+		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, keys, nil)+groupBy(len(keys))),
+		PartialColumns: wire, Reason: reason,
+		merging: merging{restored: made, byKeys: len(g.keys) > 0, nested: g.countsApart(), copiesSets: g.copiesSets(), fewRows: len(keys) == 0},
+	}, err
+}
+
+// mergeGroups returns a query for the keys, the combined parts and the values of GROUPING.
+func (g *grouping) mergeGroups(partials string, keys []string) string {
+	more, by := slices.Clone(g.merged), groupBy(len(keys))
+	for i, arguments := range g.groupings {
+		more = append(more, "GROUPING"+keyList(arguments)+" AS "+groupingName(i))
 	}
 	if g.sets != nil {
 		var sets []string
@@ -126,18 +148,16 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 		}
 		by = " GROUP BY GROUPING SETS (" + strings.Join(sets, ", ") + ")"
 	}
-	merged, err := g.parseMerge(ctx, g.finalValues(slices.Concat(keys, groupings), g.combined(partials, keys, g.merged)+by))
-	top["from_table"] = subqueryRef(merged, "merged")
-	overwrite(g.spot.target, top)
-	reason := "partial aggregates of each batch, merged once"
-	if len(g.values) > 0 {
-		keys, reason = withValues, "distinct values and "+reason
+	return g.combined(g.withoutRepeats(partials, keys), keys, more) + by
+}
+
+// withoutRepeats leaves one row for each distinct value of a group, if the merge counts them apart.
+func (g *grouping) withoutRepeats(partials string, keys []string) string {
+	if !g.countsApart() {
+		return partials
 	}
-	return &Derivation{
-		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
-		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, keys, nil)+groupBy(len(keys))),
-		PartialColumns: wire, Reason: reason, merging: merging{restored: made, byKeys: len(g.keys) > 0, nested: g.countsApart(), fewRows: len(keys) == 0},
-	}, err
+	keys = slices.Concat(keys, g.valueNames())
+	return "(" + g.combined(partials, keys, nil) + groupBy(len(keys)) + ")"
 }
 
 // keyList returns the names of some keys in parentheses.

@@ -70,7 +70,7 @@ func (g *grouping) countsApart() bool {
 	if len(g.values) == 0 || g.relations == nil {
 		return false
 	}
-	return len(g.keys) == 0 || g.spot.largeGroups && g.sets == nil
+	return len(g.keys) == 0 || g.spot.largeGroups
 }
 
 // valueName returns the name of the partials' column for a value.

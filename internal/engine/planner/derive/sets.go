@@ -1,0 +1,81 @@
+package derive
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// The grouping sets of ROLLUP and CUBE have no key in common. So a large merge copies each partial row for each set,
+// with NULL for the keys outside of it. A plain GROUP BY over the copies can then be exchanged.
+
+// setName is the column with the number of a copy's grouping set, from 1.
+const setName = "__set"
+
+// hasArray reports whether a column has a fixed-size array, which DuckDB's CASE can't return.
+func hasArray(c *pb.Column) bool { return arraySize.MatchString(c.GetType()) }
+
+// copiesSets reports whether the merge copies rows in place of GROUPING SETS.
+func (g *grouping) copiesSets() bool { return g.sets != nil && g.spot.largeGroups }
+
+// mergeSets returns a query for the keys, the combined parts and the values of GROUPING in all sets.
+func (g *grouping) mergeSets(partials string, keys []*pb.Column) string {
+	var keyed [][]int
+	var queries []string
+	for _, set := range g.sets {
+		if len(set) > 0 {
+			keyed = append(keyed, set)
+		} else {
+			queries = append(queries, g.mergeTotal(partials, keys))
+		}
+	}
+	return strings.Join(append([]string{g.mergeCopies(partials, keyed)}, queries...), " UNION ALL ")
+}
+
+// mergeCopies merges sets that have keys.
+func (g *grouping) mergeCopies(partials string, sets [][]int) string {
+	var keys, masked []string
+	for i := range g.keys {
+		keys = append(keys, keyName(i))
+		masked = append(masked, fmt.Sprintf("CASE WHEN %s = 0 THEN %s END AS %[2]s", groupingValue([]int{i}, sets, setName), keyName(i)))
+	}
+	copies := fmt.Sprintf("(SELECT * REPLACE (%s) FROM %s CROSS JOIN range(1, %d) AS __sets(%s))",
+		strings.Join(masked, ", "), partials, len(sets)+1, setName)
+	by := append([]string{setName}, keys...)
+	return g.combined(g.withoutRepeats(copies, by), keys, g.mergedIn(sets, setName)) + " GROUP BY " + strings.Join(by, ", ")
+}
+
+// mergeTotal merges the set without keys, which has a row even if there are no records.
+func (g *grouping) mergeTotal(partials string, keys []*pb.Column) string {
+	var nulls []string
+	for i, c := range keys {
+		nulls = append(nulls, fmt.Sprintf("CAST(NULL AS %s) AS %s", c.GetType(), keyName(i)))
+	}
+	return g.combined(g.withoutRepeats(partials, nil), nulls, g.mergedIn([][]int{nil}, "1"))
+}
+
+// mergedIn returns the aggregates of distinct values, and the values of GROUPING in the set with a number.
+func (g *grouping) mergedIn(sets [][]int, number string) []string {
+	items := slices.Clone(g.merged)
+	for i, arguments := range g.groupings {
+		items = append(items, groupingValue(arguments, sets, number)+" AS "+groupingName(i))
+	}
+	return items
+}
+
+// groupingValue returns an expression for GROUPING of some keys, in the set with a number.
+func groupingValue(keys []int, sets [][]int, number string) string {
+	values := make([]string, len(sets))
+	for i, set := range sets {
+		var bits int64
+		for _, key := range keys {
+			if bits <<= 1; !slices.Contains(set, key) {
+				bits++
+			}
+		}
+		values[i] = fmt.Sprint(bits)
+	}
+	return fmt.Sprintf("CAST([%s][%s] AS BIGINT)", strings.Join(values, ", "), number)
+}

@@ -37,9 +37,10 @@ type DB struct {
 // statement is a prepared query.
 type statement struct {
 	bindings.PreparedStatement
-	kept  bool // it is in DB.prepared
-	ran   bool // once at least
-	reads int  // how often it reads an attached stream
+	kept   bool // it is in DB.prepared
+	seeded bool // its plan holds the seed of a sample, so a second run would draw the same rows
+	ran    bool // once at least
+	reads  int  // how often it reads an attached stream
 }
 
 // maxPrepared is how many prepared queries an instance keeps.

@@ -155,3 +155,26 @@ func TestNoQueryStartsAfterACancel(t *testing.T) {
 		}
 	}
 }
+
+func TestAgainDrawsANewSample(t *testing.T) {
+	db := open(t)
+	for _, clause := range []string{"USING SAMPLE 50", "tablesample 50% (bernoulli)"} {
+		sums := map[string]bool{}
+		for range 2 {
+			result, err := db.Again(t.Context(), "SELECT bit_xor(hash(range)) FROM range(1000) "+clause)
+			if err != nil {
+				t.Fatal(err)
+			}
+			for answer, err := range result.Records() {
+				if err != nil {
+					t.Fatal(err)
+				}
+				sums[answer.Column(0).ValueStr(0)] = true
+			}
+			result.Close()
+		}
+		if len(sums) != 2 {
+			t.Errorf("%s drew the same rows twice", clause)
+		}
+	}
+}

@@ -4,6 +4,7 @@ package duckdb
 
 import (
 	"context"
+	"regexp"
 	"strings"
 	"time"
 
@@ -77,12 +78,15 @@ func (r *Result) start(query string, args []string, keep bool) error {
 	return err
 }
 
+// sampleClause matches a query that takes a sample. A match in a string only costs time.
+var sampleClause = regexp.MustCompile(`(?i)(USING\s+|TABLE)SAMPLE\b`)
+
 // prepare returns a prepared query. If too many are kept, it drops them all.
 func (d *DB) prepare(query string, keep bool) (*statement, error) {
 	if s := d.prepared[query]; s != nil {
 		return s, nil
 	}
-	s, before := &statement{kept: keep}, d.streams.binds
+	s, before := &statement{kept: keep, seeded: keep && sampleClause.MatchString(query)}, d.streams.binds
 	if bindings.Prepare(d.conn, query, &s.PreparedStatement) == bindings.StateError {
 		defer bindings.DestroyPrepare(&s.PreparedStatement)
 		return nil, newError(bindings.PrepareError(s.PreparedStatement))
@@ -143,7 +147,7 @@ func (r *Result) Close() {
 	case s == nil:
 	case !s.kept:
 		bindings.DestroyPrepare(&s.PreparedStatement)
-	case !s.ran && joinsRanges(bindings.GetProfilingInfo(r.db.conn)):
+	case s.seeded, !s.ran && joinsRanges(bindings.GetProfilingInfo(r.db.conn)):
 		r.db.forget()
 	default:
 		s.ran = true

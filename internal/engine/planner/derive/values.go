@@ -59,7 +59,7 @@ func (g *grouping) findValues() error {
 
 // mayCopy reports whether records can be copied. Without an exchange by values, copies only add work.
 func (g *grouping) mayCopy() bool {
-	// A star in WHERE would see the copy's number, and random() would decide on each copy anew.
+	// A star in WHERE would see the copy's number, and random() would decide on each copy separately.
 	copiesDiffer := contains(g.spot.target["where_clause"], isClass("STAR")) || anywhere(g.spot.target, isVolatile)
 	return g.countsApart() && !copiesDiffer && !slices.ContainsFunc(g.values, distinctValue.hasArray)
 }

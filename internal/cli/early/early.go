@@ -1,4 +1,4 @@
-// Package early makes `millrace run` start faster. It delays the first garbage collection, and opens
+// Package early makes `millrace run` and `submit` start faster. It delays the first garbage collection, and opens
 // DuckDB while Go is still initializing other packages. The package has few imports, so that Go
 // initializes it before most others.
 package early

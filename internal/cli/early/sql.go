@@ -14,6 +14,8 @@ func init() {
 	if mayRunQuery(os.Args[1:]) {
 		startup.OpenAhead()
 		DelayCollection() // garbage collection would compete for CPU with the goroutine that opens DuckDB
+	} else if len(os.Args) > 1 && os.Args[1] == "submit" {
+		DelayCollection()
 	}
 }
 

@@ -110,7 +110,7 @@ func hasWideDecimals(in processor.Input, wanted []*pb.Column) bool {
 const rowNumber = "file_row_number"
 
 // parquetQuery returns a query for the rows of all parts, in source order. Neighbouring whole files
-// are read as one list. Unless rows is 0, DuckDB expects that many of an input whose files are split.
+// are read as one list. Rows is 0 unless the input is joined. DuckDB expects that many of an input whose files are split.
 func parquetQuery(in processor.Input, columns []*pb.Column, rows int64) (string, error) {
 	var selects, paths []string
 	for i, part := range in.Parts {
@@ -135,6 +135,10 @@ func realPath(part processor.Part) (string, error) {
 
 // filterSelectivity is the share of a file's rows that DuckDB expects to pass a filter, whatever its range.
 const filterSelectivity = 0.2
+
+// maxSurveyed limits the files of a joined table whose footers DuckDB reads before it plans, which it does only
+// with union_by_name. It then knows the range of a batch's keys, and leaves other rows out of its hash tables.
+const maxSurveyed = 64
 
 // selectFiles returns a query for whole files, or for one part of a file. Most writers leave NaN out of their
 // statistics, and DuckDB would skip such rows without can_have_nan.
@@ -170,6 +174,8 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 	}
 	if in.Mixed { // each file's values are cast, and missing columns are NULL
 		options += ", schema = MAP {" + strings.Join(schema, ", ") + "}"
+	} else if rows > 0 && len(paths) > 1 && len(paths) <= maxSurveyed {
+		options += ", union_by_name = true"
 	}
 	if !parts[0].Whole {
 		where = fmt.Sprintf(" WHERE %s >= %d AND %[1]s < %[3]d", rowNumber, parts[0].FromRow, parts[0].ToRow)

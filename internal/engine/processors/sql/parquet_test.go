@@ -250,3 +250,26 @@ func TestParquetReportsProgress(t *testing.T) {
 		t.Errorf("error %v, progress seen: %v, still tracked: %v", err, midway, share != nil)
 	}
 }
+
+// A join keeps only the rows of a table that are in the range of the batch's keys.
+func TestParquetJoinKnowsKeyRange(t *testing.T) {
+	dir := t.TempDir()
+	var parts []processor.Part
+	for i := range 3 {
+		path := filepath.Join(dir, strconv.Itoa(i)+".parquet")
+		writeParquet(t, path, fmt.Sprintf("SELECT range + %d AS n FROM range(100)", 100*i))
+		parts = append(parts, parquetPart(t, path))
+	}
+	scan := func(parts []processor.Part) string {
+		in := parquetInput(columns("n BIGINT"), parts...)
+		query, err := parquetQuery(in, in.Columns, estimatedRows(in))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return query
+	}
+	plan, err := openDB(t).Rows(t.Context(), fmt.Sprintf("EXPLAIN FROM (%s) a JOIN (%s) b USING (n)", scan(parts[:2]), scan(parts)))
+	if err != nil || !strings.Contains(strings.ReplaceAll(fmt.Sprint(plan), " ", ""), "n<=199") {
+		t.Errorf("%v, %v", plan, err)
+	}
+}

@@ -202,14 +202,16 @@ func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, e
 	columns := t.GetColumns()
 	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 && !hasWideDecimals(t.in, columns) {
 		var request excerpt.Request // other steps may use a loaded table, so it is complete
+		var rows int64
 		if !t.loads {
+			rows = estimatedRows(t.in)
 			request = excerpt.Request{Selection: r.selection(t.GetName()), Again: !r.a.OnlyBatch}
 		}
 		local, err := r.fetch(ctx, t.in, request)
 		if err != nil {
 			return "", err
 		}
-		return parquetQuery(local, columns, 0)
+		return parquetQuery(local, columns, rows)
 	}
 	open, err := r.tableStreams(ctx, t)
 	if err != nil {

@@ -274,6 +274,9 @@ func (k *worker) finish(a *attempt, o *pb.Outcome) {
 	if a.run.class == plan.ClassExpired { // the leader may have timed it out already
 		a.run.class = o.Class
 	}
+	if failing(o.Class) && o.Stop == nil { // it counts against the whole range, wherever it would have stopped
+		a.run.To = a.Range.To
+	}
 	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }
 

@@ -247,6 +247,14 @@ func (l *Ledger) deadline(x *lease) plan.Time {
 	return max(x.granted, x.worker.Renewed, l.resumedAt).Add(l.cfg.Fleet.Lease)
 }
 
+// goneAt returns when an absent worker is no longer expected back; Never for other workers.
+func (l *Ledger) goneAt(w *workers.Worker) plan.Time {
+	if w.Attached || !w.Expected {
+		return plan.Never
+	}
+	return w.AwaySince.Add(l.cfg.Fleet.Gone)
+}
+
 // scheduleCheck sets a worker's timer to the next time at which its state can change by itself.
 func (l *Ledger) scheduleCheck(w *workers.Worker) {
 	next := w.TrialAt()
@@ -257,8 +265,8 @@ func (l *Ledger) scheduleCheck(w *workers.Worker) {
 	if len(h.leases) > 0 {
 		next = min(next, l.deadline(h.leases[0])) // the oldest expires first
 	}
-	if !w.Attached && w.Expected {
-		next = min(next, w.AwaySince.Add(l.cfg.Fleet.Gone))
+	if gone := l.goneAt(w); gone > l.now || w.Leases == 0 { // else the end of a lease brings the next check
+		next = min(next, gone)
 	}
 	if next < h.due {
 		h.due = next
@@ -284,7 +292,7 @@ func (l *Ledger) workerDue(w *workers.Worker) {
 	if w.RecheckAt() <= l.now {
 		l.checkLiveness(w)
 	}
-	if !w.Attached && w.Expected && w.AwaySince.Add(l.cfg.Fleet.Gone) <= l.now {
+	if l.goneAt(w) <= l.now && w.Leases == 0 {
 		l.forgetWorker(w)
 		return
 	}

@@ -317,6 +317,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		"roots/", "server/", "temp/", "uploads/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/terminate_linux.go", "processors/command/pool.go",
+		"processors/sql/planner.go",
 	}
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")
@@ -329,6 +330,28 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 				t.Errorf("%s uses %s.%s: use package roots, or exempt the file if no job controls the path", path, s.X, s.Sel.Name)
 			}
 		})
+	}
+}
+
+// The program gets DuckDB only from duckdb.Open, which locks it, and never turns off a defence.
+func TestEveryDuckDBIsLocked(t *testing.T) {
+	const folder = "internal/engine/duckdb/"
+	only := map[string][]string{ // the files in which each pattern may occur
+		`duckdb-go`:                    {folder},
+		`bindings\.(Open|GetOrCreate)`: {folder + "startup/"},
+		`startup\.Open\b`:              {folder + "open.go"},
+		`OpenUnlocked`:                 {folder + "open.go", folder + "notbuilt.go"},
+		`Skip(Lock|Checks)\.[^L]`:      nil,
+		`json_deserialize_sql`:         {"internal/engine/planner/derive/print.go"},
+	}
+	for _, path := range goFiles(t, ".", shipped) {
+		source := read(t, path)
+		for pattern, allowed := range only {
+			isAllowed := slices.ContainsFunc(allowed, func(start string) bool { return strings.HasPrefix(path, start) })
+			if !isAllowed && !within(path, "scripts") && regexp.MustCompile(pattern).MatchString(source) {
+				t.Errorf("%s has %s, which belongs only in %q", path, pattern, allowed)
+			}
+		}
 	}
 }
 

@@ -19,7 +19,7 @@ func shop(t *testing.T) (w *world, answer func(query string) string) {
 		"customers.csv": "id,country\n0,AT\n1,DE\n2,AT\n", "lands/a.csv.gz": gzipped("country;name\nAT;Austria\n"), "lands/b.csv": "country;name\nDE;Germany\n",
 		"rates.dat": `{"country": "AT", "rate": 2}` + "\n",
 	})
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

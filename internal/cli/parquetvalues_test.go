@@ -12,7 +12,7 @@ import (
 // duckDB runs statements in plain DuckDB, and returns the last one's rows. DIR stands for the working folder.
 func (w *world) duckDB(statements ...string) string {
 	w.Helper()
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		w.Fatal(err)
 	}

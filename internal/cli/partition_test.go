@@ -83,7 +83,7 @@ func TestOddValuesAreReadBack(t *testing.T) {
 	value := "[" + strings.Join(values, ", ") + "][n + 1]"
 	check := "SELECT count(*) AS n, count(*) FILTER (k IS NOT DISTINCT FROM " + value + ") AS same FROM "
 	w := newWorld(t, map[string]string{"a.csv": "n\n" + strings.Repeat("0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n10\n11\n", 2)})
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

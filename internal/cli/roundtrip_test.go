@@ -67,7 +67,7 @@ type trip struct {
 func newTrip(t *testing.T) *trip {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"n.csv": "n\n1\n2\n3\n"})
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

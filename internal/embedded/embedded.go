@@ -23,7 +23,6 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/gossip"
@@ -96,8 +95,8 @@ type Config struct {
 	Functions *function.Registry
 	// WarmSQL opens DuckDB at startup instead of at the first query. Set it if the job has a query.
 	WarmSQL bool
-	// Force overrides the planner's choice of how to split queries. Only tests set Force.
-	Force *derive.Force
+	// Adjust changes the configuration of the worker. Only tests set it.
+	Adjust func(*agent.Config)
 	// Version is the version of the binary.
 	Version string
 	// Logger receives the logs of the coordinator and the worker.
@@ -252,15 +251,19 @@ func (c *Cluster) join(config Config, alone bool) error {
 		return err
 	}
 	c.Client = api.NewClient(forClient)
-	worker, err := agent.New(agent.Config{
+	workerConfig := agent.Config{
 		Alone: alone, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
 		Name: workerName, Hosts: config.Hosts, Slots: config.Slots, GPUs: config.GPUs, Cores: config.Cores,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
-		Console: config.Console, ProgramOutput: config.ProgramOutput, Force: config.Force,
+		Console: config.Console, ProgramOutput: config.ProgramOutput,
 		KeepsFiles: c.saving.Load, Modules: config.Modules, ReadsEdited: config.ReadsEdited, Increment: config.Increment,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
-	})
+	}
+	if config.Adjust != nil {
+		config.Adjust(&workerConfig)
+	}
+	worker, err := agent.New(workerConfig)
 	if err != nil {
 		return err
 	}

@@ -44,6 +44,8 @@
 //   - Which types may be the key of a range exchange? rangeTypes in planner/derive/sortkey.go.
 //   - What are a query's sort keys, group keys and aggregates? Select in planner/bound/select.go.
 //   - Which subqueries must run only once? varies in planner/bound/varies.go.
+//   - Which files may DuckDB open? Open in duckdb/open.go.
+//   - Is a printed query still the same? printAll in planner/derive/print.go.
 //   - Does a rewritten query mean the same? Same in planner/bound/meaning.go.
 //   - May a condition be applied before a join, or skip files? Conditions in planner/bound/conditions.go.
 //   - Which SELECT is split into partials and a merge? findSpot in planner/derive/spot.go.

@@ -80,7 +80,10 @@ func (a *Agent) openSandbox() (err error) {
 const broadcastShare = 16
 
 func (a *Agent) sqlOptions() sql.Options {
-	return sql.Options{TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastShare, Roots: a.config.Roots}
+	return sql.Options{
+		TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastShare,
+		Roots: a.config.Roots, Alone: a.config.Alone,
+	}
 }
 
 // processors returns what this worker can run, by the names that plans require.
@@ -165,7 +168,7 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	return planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
 		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files, ForHosts: a.config.Hosts > 0,
-		Resumable: a.config.Resumable, Begin: a.beginning, TempDir: a.temp.Path(), Increment: a.config.Increment.input(),
+		Resumable: a.config.Resumable, Begin: a.beginning, Increment: a.config.Increment.input(),
 	}
 }
 

@@ -1,7 +1,6 @@
 package jobflags
 
 import (
-	"context"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -39,12 +38,11 @@ func checkTimeZone(name string) api.Faults {
 	if _, err := time.LoadLocation(name); err == nil {
 		return nil
 	}
-	db, err := duckdb.Open()
-	if err != nil {
-		return nil
+	db, err := duckdb.Open(duckdb.Options{Settings: duckdb.Settings{TimeZone: name}})
+	if err == nil {
+		db.Close()
 	}
-	defer db.Close()
-	if db.Exec(context.Background(), "SET TimeZone = "+duckdb.QuoteString(name)) == nil {
+	if err == nil || !duckdb.Built {
 		return nil
 	}
 	return api.Faults{{Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}

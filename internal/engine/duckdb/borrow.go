@@ -1,25 +1,26 @@
-//go:build cgo
-
 package duckdb
 
-import (
-	bindings "github.com/duckdb/duckdb-go-bindings"
+// unborrowed holds the instance of the last Borrow.
+var unborrowed = make(chan *DB, 1)
 
-	"github.com/millrace/millrace/internal/engine/duckdb/startup"
-)
-
-// Borrow calls use with an instance whose database then goes to the next Open, since starting one takes
-// longer than a small job. Use may parse and bind, but must change nothing.
-func Borrow(use func(*DB) error) error {
-	d, err := Open()
-	if err != nil {
-		return err
+// Borrow calls use with an instance that reads no file, and keeps that instance for the next call. Use may parse and
+// bind, but must change nothing.
+func Borrow(use func(*DB) error) (err error) {
+	var d *DB
+	select {
+	case d = <-unborrowed:
+	default:
+		if d, err = Open(Options{Plans: true}); err != nil {
+			return err
+		}
 	}
 	if err = use(d); d.Abandoned() {
 		return err
 	}
-	d.Forget()
-	bindings.Disconnect(&d.conn)
-	startup.Return(d.db)
+	select {
+	case unborrowed <- d:
+	default:
+		d.Close()
+	}
 	return err
 }

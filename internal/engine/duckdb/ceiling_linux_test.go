@@ -12,7 +12,7 @@ import (
 func TestComputedValuesStayBelowTheCeiling(t *testing.T) {
 	SetCeiling(minCeiling)
 	defer SetCeiling(math.MaxInt64)
-	db := openLocked(t, Options{MemoryBytes: 100 << 20})
+	db := openLocked(t, Options{Settings: Settings{MemoryBytes: 100 << 20}})
 	for _, query := range []string{
 		"SELECT strlen(repeat('x', 600000000) || range) FROM range(1)",
 		"SELECT max(strlen(repeat(repeat('x', 1000), 400 + range))) FROM range(2000)",

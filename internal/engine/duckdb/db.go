@@ -3,16 +3,13 @@
 package duckdb
 
 import (
-	"cmp"
 	"context"
-	"fmt"
 	"strings"
 	"sync"
 
 	bindings "github.com/duckdb/duckdb-go-bindings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/duckdb/startup"
 )
 
 // Built reports whether this build has SQL.
@@ -23,10 +20,10 @@ func Version() string { return bindings.LibraryVersion() }
 
 // DB is an instance of DuckDB in memory, with one connection. It runs one query at a time.
 type DB struct {
-	db   bindings.Database
-	conn bindings.Connection
-	// threads is 0 before Lock.
+	db      bindings.Database
+	conn    bindings.Connection
 	threads int
+	plans   bool // see Options.Plans
 
 	lock     sync.Mutex // held while a query runs
 	streams  streams
@@ -45,47 +42,6 @@ type statement struct {
 
 // maxPrepared is how many prepared queries an instance keeps.
 const maxPrepared = 8
-
-// Open starts an instance with one thread, which doesn't spill. It may read files until Lock is
-// called. It never installs or loads an extension.
-func Open() (*DB, error) {
-	returnMemory()
-	db, err := startup.Open()
-	if err != nil {
-		return nil, &Error{Kind: KindInternal, Message: err.Error()}
-	}
-	d := &DB{db: db, prepared: map[string]*statement{}}
-	if bindings.Connect(d.db, &d.conn) == bindings.StateError {
-		bindings.Close(&d.db)
-		return nil, &Error{Kind: KindInternal, Message: "DuckDB refused a connection"}
-	}
-	return d, d.exec(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+profiled+"'")
-}
-
-// Lock applies the options. Afterwards the instance reads only the allowed folders, and
-// no setting can be changed.
-func (d *DB) Lock(ctx context.Context, o Options) error {
-	d.threads = max(o.Threads, 1)
-	var folders []string
-	for _, folder := range o.AllowedFolders {
-		folders = append(folders, QuoteString(folder))
-	}
-	statements := fmt.Sprintf("SET threads = %d; SET temp_directory = %s; SET allowed_directories = [%s]; SET TimeZone = %s; ",
-		d.threads, QuoteString(o.TempDir), strings.Join(folders, ", "), QuoteString(cmp.Or(o.TimeZone, "UTC")))
-	if o.KeepFooters {
-		statements += "SET parquet_metadata_cache = true; "
-	}
-	if o.Progress {
-		statements += "SET enable_progress_bar_print = false; SET enable_progress_bar = true; "
-	}
-	if o.MemoryBytes > 0 {
-		statements += fmt.Sprintf("SET memory_limit = '%dB'; ", o.MemoryBytes)
-	}
-	if o.MaxTempBytes > 0 {
-		statements += fmt.Sprintf("SET max_temp_directory_size = '%dB'; ", o.MaxTempBytes)
-	}
-	return d.Exec(ctx, statements+"SET enable_external_access = false; SET lock_configuration = true")
-}
 
 // Close ends the instance and frees all that it has. No query may be running. An instance with an
 // abandoned statement stays open, because that statement still runs.
@@ -138,9 +94,9 @@ func (d *DB) forget() {
 // Abandoned reports whether a statement has exceeded its Limits. The instance can't be used any more.
 func (d *DB) Abandoned() bool { return d.watchdog.abandoned != nil }
 
-// limited calls do within the context's Limits, unless the instance is locked.
+// limited calls do within the context's Limits, if the instance plans.
 func (d *DB) limited(ctx context.Context, do func()) error {
-	if d.threads > 0 && !d.Abandoned() {
+	if !d.plans && !d.Abandoned() {
 		do()
 		return nil
 	}

@@ -15,7 +15,7 @@ import (
 
 func open(t *testing.T) *DB {
 	t.Helper()
-	db, err := Open()
+	db, err := OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -25,10 +25,11 @@ func open(t *testing.T) *DB {
 
 func openLocked(t *testing.T, o Options) *DB {
 	t.Helper()
-	db := open(t)
-	if err := db.Lock(t.Context(), o); err != nil {
+	db, err := Open(o)
+	if err != nil {
 		t.Fatal(err)
 	}
+	t.Cleanup(func() { db.Close() })
 	return db
 }
 
@@ -41,7 +42,7 @@ func TestRows(t *testing.T) {
 }
 
 func TestErrors(t *testing.T) {
-	db := openLocked(t, Options{MemoryBytes: 20 << 20})
+	db := openLocked(t, Options{Settings: Settings{MemoryBytes: 20 << 20}})
 	for query, want := range map[string]Kind{
 		"SELECT\n  a FRM b":                                  KindQuery,
 		"SELECT nope":                                        KindQuery,
@@ -62,7 +63,7 @@ func TestErrors(t *testing.T) {
 }
 
 func TestInterrupt(t *testing.T) {
-	db := openLocked(t, Options{Threads: 2})
+	db := openLocked(t, Options{Settings: Settings{Threads: 2}})
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	result, err := db.Query(ctx, "SELECT range FROM range(100000000000)")
@@ -85,7 +86,7 @@ func TestInterrupt(t *testing.T) {
 }
 
 func TestStreamEnds(t *testing.T) {
-	db := openLocked(t, Options{Threads: 2})
+	db := openLocked(t, Options{Settings: Settings{Threads: 2}})
 	broken := errors.New("broken")
 	result, err := db.Query(t.Context(), "SELECT 1 AS n")
 	if err != nil {
@@ -142,7 +143,7 @@ func TestAFileThatBecomesALink(t *testing.T) {
 }
 
 func TestNoQueryStartsAfterACancel(t *testing.T) {
-	db, err := Open()
+	db, err := OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -31,20 +31,29 @@ func TableCall(name string) string {
 // GuessedRows is how many rows DuckDB expects of a stream of unknown size.
 const GuessedRows = 1 << 20
 
-// Options limit what an instance may use and read.
+// Options limit what an instance may read and use.
 type Options struct {
+	// AllowedFolders hold the files that queries may read. Links that lead out of them are refused.
+	AllowedFolders []string
+	// TempDir is where queries spill; they can't if it is empty. DuckDB creates it on first use. Queries may read
+	// all files in it, so each instance needs its own.
+	TempDir string
+	// Plans means that the instance only parses and binds queries. Its statements have Limits, and it may
+	// change its Settings.
+	Plans bool
+	Settings
+}
+
+// Settings are the options that give no access to files.
+type Settings struct {
 	// Threads that a query may use, with the caller's; 1 if 0.
 	Threads int
 	// MemoryBytes limits the instance's data; most of the machine if 0.
 	MemoryBytes int64
-	// TempDir is where queries spill; they can't if it is empty. DuckDB creates it on first use.
-	TempDir string
 	// MaxTempBytes limits what is spilled; no limit if 0.
 	MaxTempBytes int64
 	// TimeZone is an IANA name; UTC if empty.
 	TimeZone string
-	// AllowedFolders hold the files that queries may read. Links that lead out of them are refused.
-	AllowedFolders []string
 	// KeepFooters caches the metadata of Parquet files. DuckDB misses a change of a file that keeps its
 	// size, and the second of its modification time.
 	KeepFooters bool
@@ -97,6 +106,15 @@ func QuoteString(text string) string {
 		return "(" + strings.ReplaceAll(quoted, "\x00", "' || chr(0) || '") + ")"
 	}
 	return quoted
+}
+
+// QuoteStrings returns a SQL list of strings.
+func QuoteStrings(texts []string) string {
+	quoted := make([]string, len(texts))
+	for i, text := range texts {
+		quoted[i] = QuoteString(text)
+	}
+	return "[" + strings.Join(quoted, ", ") + "]"
 }
 
 // QuoteName returns a quoted SQL identifier.

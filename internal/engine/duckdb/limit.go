@@ -12,7 +12,7 @@ import (
 // for ever: each level of CASE x WHEN … WHEN … doubles the work. So a statement that only plans runs in
 // a goroutine of its own, which is abandoned at a limit. Only the end of the process stops that goroutine.
 
-// Limits are the limits of each statement of an instance before DB.Lock.
+// Limits are the limits of each statement of an instance with Options.Plans.
 type Limits struct {
 	// Time is the most processor time; 0 for no limits at all.
 	Time time.Duration

@@ -13,7 +13,7 @@ import (
 func TestPlanningIsAbandonedAtItsLimit(t *testing.T) {
 	const levels = 8
 	query := "SELECT " + strings.Repeat("CASE ", levels) + "a" + strings.Repeat(" WHEN 1 THEN 1 WHEN 2 THEN 2 END", levels) + " FROM range(1) t(a)"
-	db, err := Open()
+	db, err := Open(Options{Plans: true})
 	if err != nil {
 		t.Fatal(err)
 	}

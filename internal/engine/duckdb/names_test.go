@@ -13,7 +13,7 @@ import (
 
 // Hints tell users to write api.SQLName's result in queries and in --types.
 func TestSQLNameQuotesExactlyWhenNeeded(t *testing.T) {
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -23,7 +23,7 @@ type DB struct{ instance }
 type instance interface {
 	Close() error
 	Abandoned() bool
-	Lock(context.Context, Options) error
+	EndPlanning(context.Context, Settings) error
 	Exec(context.Context, string) error
 	Rows(context.Context, string, ...string) ([][]string, error)
 	Describe(context.Context, string) ([]*pb.Column, error)
@@ -46,10 +46,13 @@ type Result interface {
 }
 
 // Open returns ErrNotBuilt.
-func Open() (*DB, error) { return nil, ErrNotBuilt }
+func Open(Options) (*DB, error) { return nil, ErrNotBuilt }
 
-// Borrow returns ErrNotBuilt.
-func Borrow(func(*DB) error) error { return ErrNotBuilt }
+// OpenUnlocked returns ErrNotBuilt.
+func OpenUnlocked() (*DB, error) { return nil, ErrNotBuilt }
+
+// OpenAhead does nothing.
+func OpenAhead() {}
 
 // Stream is a stream of records that a query can read.
 type Stream struct{ Rows int64 }
@@ -79,6 +82,3 @@ func (*Stream) Err() error { return ErrNotBuilt }
 
 // Close does nothing.
 func (*Stream) Close() {}
-
-// Statements returns ErrNotBuilt.
-func Statements(context.Context, string, string) ([]string, error) { return nil, ErrNotBuilt }

@@ -95,13 +95,7 @@ const streamRows, streamValues = 4500, 700
 // as soon as it is released.
 func TestStreamKeepsRecords(t *testing.T) {
 	for threads, queries := range map[int][]string{1: streamQueries[:2], 4: streamQueries} {
-		db := open(t)
-		if err := db.Exec(t.Context(), "SET TimeZone = 'UTC'"); err != nil {
-			t.Fatal(err)
-		}
-		if err := db.Lock(t.Context(), Options{Threads: threads}); err != nil {
-			t.Fatal(err)
-		}
+		db := openLocked(t, Options{Settings: Settings{Threads: threads}})
 		for name, kind := range streamedTypes {
 			t.Run(fmt.Sprintf("%s, %d threads", name, threads), func(t *testing.T) {
 				for _, query := range queries {

@@ -79,7 +79,7 @@ func crossing(t *testing.T, from, to *DB, query, kind string) {
 
 // TestLargeStream streams more than a batch, on several threads, in order.
 func TestLargeStream(t *testing.T) {
-	from, to := open(t), openLocked(t, Options{Threads: 2})
+	from, to := open(t), openLocked(t, Options{Settings: Settings{Threads: 2}})
 	const rows = 100_000
 	result, err := from.Query(t.Context(), fmt.Sprintf("SELECT range AS n, 'text ' || range AS s FROM range(%d)", rows))
 	if err != nil {

@@ -277,7 +277,7 @@ func TestFilesOfOtherWriters(t *testing.T) {
 		t.Skip(duckdb.ErrNotBuilt)
 	}
 	paths, _ := filepath.Glob(filepath.Join(corpus.Path(t, "parquet"), "*.parquet"))
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	check(t, err)
 	defer db.Close()
 	batch, compared := (&Disk{Parent: t.TempDir()}).Folder().Batch(), 0

@@ -67,6 +67,26 @@ func (f *Footer) Rows() (all int64, groups []int64) {
 // Empty returns a Parquet file with the same schema and metadata, and no rows.
 func (f *Footer) Empty() []byte { return append([]byte(magic), f.encode(nil, 0)...) }
 
+// Empty is Footer.Empty for a local file of some size. Unlike ReadFooter, it neither checks nor caches the row groups.
+func Empty(file io.ReaderAt, size int64) ([]byte, error) {
+	f := &Footer{of: identity{size: size}, tail: make([]byte, trailerBytes)}
+	if n, err := file.ReadAt(f.tail, size-trailerBytes); n < trailerBytes {
+		return nil, err
+	}
+	length, err := f.encodedSize()
+	if err != nil {
+		return nil, err
+	}
+	encoded := make([]byte, length)
+	if _, err := file.ReadAt(encoded, size-trailerBytes-length); err != nil {
+		return nil, err
+	}
+	if _, err := f.splitFields(newCodec(encoded)); err != nil {
+		return nil, err
+	}
+	return f.Empty(), nil
+}
+
 // copy writes some bytes of the file. It requests those that the tail lacks.
 func (f *Footer) copy(ctx context.Context, o processor.Object, s span, to io.Writer) error {
 	tailStart := o.Size - int64(len(f.tail))

@@ -87,18 +87,13 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 
 // describeParquet lets DuckDB read one file of each shape, unless its answer is known.
 func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
-	var paths []string
-	for _, shape := range p.sniffed.Shapes {
-		path, err := p.pathOf(shape)
-		if err != nil {
-			return nil, err
-		}
-		paths = append(paths, path)
+	if p.deps.Warm != nil { // the planner's instance can't read the files
+		p.deps.Warm()
 	}
 	if shapes := p.sniffed.Shapes; len(shapes) == 1 && shapes[0].Plain {
 		return shapes[0].Columns, nil
 	}
-	columns, err := p.queries.DescribeParquet(ctx, paths, p.sniffed.Mixed)
+	columns, err := p.queries.DescribeParquet(ctx, p.sniffed.Shapes, p.sniffed.Mixed)
 	for _, c := range columns {
 		c.Type = cmp.Or(p.recorded(func(s *source.Shape) string { return s.Marked[c.GetName()] }), c.GetType())
 	}
@@ -113,18 +108,6 @@ func (p *planner) checkUniqueNames(columns []*pb.Column) error {
 		}
 	}
 	return nil
-}
-
-// pathOf returns the local file in which DuckDB finds a shape.
-func (p *planner) pathOf(shape *source.Shape) (string, error) {
-	if shape.Empty != nil {
-		return p.pins.addStandIn(shape.Path, shape.Empty)
-	}
-	path, err := p.source.Path(shape.Path)
-	if err != nil || len(p.source.Uploads.Inputs()) > 0 {
-		return path, err
-	}
-	return p.pins.add(p.source.Roots, path)
 }
 
 // recorded returns a type that Millrace has recorded in the files; "" unless all have the same.

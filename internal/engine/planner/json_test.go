@@ -54,7 +54,7 @@ func jsonSamples(keywords [][]string) []string {
 
 // Times with a zone, and dates that aren't ISO 8601, differ: see TestDetectJSON in package reader.
 func TestJSONColumnsAreThoseOfDuckDB(t *testing.T) {
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -49,14 +49,12 @@ type Deps struct {
 	Derived *derive.Memo
 	// Force chooses how queries are divided. It is nil except in tests.
 	Force *derive.Force
-	// Warm is called early if several batches will run queries. It may be nil.
+	// Warm is called early if batches will need another instance than the planner's. It may be nil.
 	Warm func()
 	// Roots are the folders whose files may be read and written; all when nil.
 	Roots *roots.Roots
 	// Network has the addresses that may be reached; all when nil.
 	Network *network.Rules
-	// TempDir is the folder for temporary files; the system's when empty.
-	TempDir string
 	// Uploads are the files that the job's client has uploaded.
 	Uploads *uploads.Files
 	// Increment limits the source to the new files of an incremental run. It is nil for other jobs.
@@ -87,8 +85,8 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 	}
 	p := &planner{
 		job: job, spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
-		source: source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
-		pins:   pins{temp: deps.TempDir}, described: map[*pb.Table]*planner{}, increment: deps.Increment,
+		source:    source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
+		described: map[*pb.Table]*planner{}, increment: deps.Increment,
 	}
 	p.source.Note = func(sentence string) {
 		if !slices.Contains(p.plan.Notes, sentence) { // a table may be listed twice
@@ -114,7 +112,7 @@ func (p *planner) runOnce(ctx context.Context) (*pb.Plan, error) {
 		return nil, processor.Unable("%v: this worker is older than its coordinator, so upgrade it", err)
 	}
 	if err := p.make(ctx); err != nil {
-		return nil, cmp.Or(context.Cause(ctx), p.pins.restorePaths(failure(err)))
+		return nil, cmp.Or(context.Cause(ctx), failure(err))
 	}
 	if ctx.Err() != nil { // an interrupted query may have been taken for an answer
 		return nil, context.Cause(ctx)
@@ -148,7 +146,6 @@ type planner struct {
 	target  sink.Target     // nil if the job has no commit
 	folder  sink.FileTarget // the target, if it is a folder
 	queries *sql.Planner    // nil before the first query
-	pins    pins            // the files that queries reads
 	tables  []*pb.Table     // that the job reads; openSQL finds their columns
 
 	described   map[*pb.Table]*planner // the planners that have found the columns of tables
@@ -179,7 +176,6 @@ type planner struct {
 }
 
 func (p *planner) close() {
-	defer p.pins.close()
 	if p.source.Uploads != p.deps.Uploads {
 		defer p.source.Uploads.Close()
 	}

@@ -211,11 +211,11 @@ func (p *planner) declaring(ctx context.Context, what, text string) ([]*pb.Colum
 	if err := p.openSQL(ctx); err != nil {
 		return nil, err
 	}
-	found, err := derive.Derive(ctx, p.queries, "SELECT unnest(CAST(NULL AS STRUCT("+text+"))) FROM input", derive.Table{Columns: format.LineColumns()})
+	columns, err := derive.ParseColumns(ctx, p.queries, text)
 	if err != nil {
 		return nil, processor.Fatal("%s should be like \"id BIGINT, seen TIMESTAMP\", with SQL keywords in double quotes: %v", what, err)
 	}
-	return found.ResultColumns, nil
+	return columns, nil
 }
 
 // function finds a function of the worker's binary.

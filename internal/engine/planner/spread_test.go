@@ -11,6 +11,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/tests/awkward"
@@ -158,7 +159,7 @@ func TestPlanningAgain(t *testing.T) {
 // Row groups are preferred cuts, unless the job sets a batch size. A table that is read whole has none.
 func TestCutsAtRowGroups(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
-	db, err := sql.OpenPlanner()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -158,7 +158,7 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 	}
 	files := &planner{
 		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries,
-		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes, pins: pins{temp: p.deps.TempDir},
+		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes,
 		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads, Note: func(note string) {
 			if !strings.HasPrefix(note, api.GuessNotePrefix) { // its flag names the table
 				note, _, _ = strings.Cut(note, " (--") // that flag is the input's
@@ -171,7 +171,6 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 		files.tableQuery, files.now = p.onlyReaderOf(t), p.clock()
 	}
 	defer files.source.Uploads.Close()
-	defer files.pins.close()
 	if err := files.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]); err != nil {
 		return err
 	}
@@ -182,7 +181,7 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 		return files.sniffed.Packed
 	}
 	if err := files.typeColumns(ctx); err != nil {
-		return files.pins.restorePaths(err)
+		return err
 	}
 	t.Columns = files.columns
 	return nil

@@ -185,7 +185,7 @@ var csvKinds = []struct{ values, ours string }{
 // The dialect, the names, the types and the times are those that DuckDB finds.
 func TestDetectsCSVAsDuckDB(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -23,7 +23,7 @@ func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
 	if !duckdb.Built {
 		t.Skip("there is nothing to compare with")
 	}
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

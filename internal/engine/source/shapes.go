@@ -24,7 +24,7 @@ import (
 type Shape struct {
 	// Path is the first of these files.
 	Path string
-	// Empty is a Parquet file of this shape without rows. It is nil unless Path is a URL.
+	// Empty is a Parquet file of this shape without rows. It is nil for Arrow.
 	Empty []byte
 	// Columns have DuckDB's types.
 	Columns []*pb.Column
@@ -179,7 +179,7 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 		groups = append(groups, group.NumRows)
 	}
 	s.setRowGroups(f, pf.NumRows(), groups)
-	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, nil), nil
+	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return excerpt.Empty(in, f.GetSizeBytes()) })
 }
 
 // remoteShape is parquetShape for an object.
@@ -191,22 +191,25 @@ func (s *sniffer) remoteShape(f *pb.Fragment, footer *excerpt.Footer) (*Shape, e
 	}
 	rows, groups := footer.Rows()
 	s.setRowGroups(f, rows, groups)
-	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, empty), nil
+	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return empty, nil })
 }
 
-// shapeOfParquet returns the shape of a file. Empty is as in Shape.
-func (s *sniffer) shapeOfParquet(f *pb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty []byte) *Shape {
+// shapeOfParquet returns the shape of a file. It calls empty for the Empty of a new shape.
+func (s *sniffer) shapeOfParquet(f *pb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty func() ([]byte, error)) (_ *Shape, err error) {
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0 // it hides the row numbers that DuckDB cuts by
-	stored, encoded := fmt.Sprint(schema, empty == nil), *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
+	stored, encoded := schema.String(), *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
 	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded)) // pandas records another schema in each file
 	if known, ok := s.shapes.Load(footer); ok {
-		return known.(*Shape)
+		return known.(*Shape), nil
 	}
 	shape := s.shapeOf(arrowSchemaOf(schema), format.RecordedSchema(metadata), metadata.Keys())
-	shape.Plain, shape.Empty = isPlain(schema), empty
+	shape.Plain = isPlain(schema)
+	if shape.Empty, err = empty(); err != nil {
+		return nil, err
+	}
 	shape = s.shared(stored, shape)
 	s.shapes.Store(footer, shape)
-	return shape
+	return shape, nil
 }
 
 // arrowSchemaOf converts a Parquet schema for the comparison of files. It never refuses a file, because DuckDB

@@ -38,20 +38,18 @@ type kept struct {
 
 // newKept opens a DuckDB instance for the table.
 func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept, error) {
-	db, err := duckdb.Open()
-	if err != nil {
-		return nil, err
-	}
 	if o.TempDir != "" { // SQL may use every file in the spill folder, which DuckDB creates and removes
 		o.TempDir = filepath.Join(o.TempDir, "stream-"+rand.Text())
+	}
+	db, err := duckdb.Open(o)
+	if err != nil {
+		return nil, err
 	}
 	k := &kept{db: db, plan: plan}
 	if plan.GetDistinct() != nil {
 		k.seen = keyed.NewSeen()
 	}
-	if err = db.Lock(ctx, o); err == nil {
-		err = db.Exec(ctx, fmt.Sprintf("CREATE TABLE kept (%s)", duckdb.ColumnList(plan.GetKept())))
-	}
+	err = db.Exec(ctx, fmt.Sprintf("CREATE TABLE kept (%s)", duckdb.ColumnList(plan.GetKept())))
 	if now := plan.GetWindow().GetNowUnixMicros(); err == nil && now != 0 {
 		err = db.Exec(ctx, duckdb.FreezeClocks(now))
 	}

@@ -17,7 +17,7 @@ import (
 // The table's last row fails. Rows are in the checkpoint only if they were written before
 // the whole table was in memory.
 func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
-	table, err := newKept(t.Context(), &pb.StreamStep{Kept: []*pb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Threads: 1, MemoryBytes: 64 << 20})
+	table, err := newKept(t.Context(), &pb.StreamStep{Kept: []*pb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Settings: duckdb.Settings{Threads: 1, MemoryBytes: 64 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -222,7 +222,7 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 		return nil, err
 	}
 	if len(s.plan.GetKept()) > 0 {
-		o := duckdb.Options{Threads: a.Threads, MemoryBytes: a.MemoryBytes, TempDir: s.deps.TempDir, TimeZone: a.TimeZone}
+		o := duckdb.Options{TempDir: s.deps.TempDir, Settings: duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, TimeZone: a.TimeZone}}
 		if k.kept, err = newKept(ctx, s.plan, o); err != nil {
 			return nil, err
 		}

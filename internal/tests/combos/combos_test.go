@@ -44,7 +44,7 @@ func newChecker(t *testing.T, run runner) *checker {
 	if !duckdb.Built {
 		t.Skip("this build has no SQL")
 	}
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

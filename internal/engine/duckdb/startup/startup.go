@@ -26,11 +26,14 @@ var settings = map[string]string{
 // ahead holds a function that waits for an unused database, until Open takes it.
 var ahead = make(chan func() (bindings.Database, error), 1)
 
-// OpenAhead opens the database for the next Open in the background. Call it once at most.
+// OpenAhead opens the database for the next Open in the background, unless one is waiting.
 func OpenAhead() {
 	opened := sync.OnceValues(open)
-	go opened()
-	ahead <- opened
+	select {
+	case ahead <- opened:
+		go opened()
+	default:
+	}
 }
 
 // Open returns an unused database in memory, which the caller closes.
@@ -40,15 +43,6 @@ func Open() (bindings.Database, error) {
 		return opened()
 	default:
 		return open()
-	}
-}
-
-// Return keeps an unchanged database for the next Open, or closes it if one is waiting.
-func Return(db bindings.Database) {
-	select {
-	case ahead <- func() (bindings.Database, error) { return db, nil }:
-	default:
-		bindings.Close(&db)
 	}
 }
 

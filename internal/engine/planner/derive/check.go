@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 )
 
 // The tables that a query may read.
@@ -25,8 +26,7 @@ var otherFunctions = []string{
 }
 
 // systemViews are the views that DuckDB finds without a schema. They show its settings and
-// the worker's paths. A WITH query of the same name hides one only within its own scope, so
-// the names are reserved.
+// the worker's paths. The names are reserved, so that no mistake about a scope reveals one.
 var systemViews = strings.Fields(`
 	duckdb_columns duckdb_constraints duckdb_databases duckdb_indexes duckdb_logs duckdb_schemas
 	duckdb_tables duckdb_types duckdb_views pragma_database_list
@@ -49,30 +49,50 @@ func check(queries []any, others []string) (inputs, batches int, err error) {
 			reads[tableName(n)]++
 		}
 	}
-	return reads[wholeInput], reads[microBatch], checkNodes(queries, defined)
+	return reads[wholeInput], reads[microBatch], checkNodes(queries, others)
 }
 
-// checkNodes refuses what a query may not read or call. Defined are its WITH queries and tables.
-func checkNodes(queries []any, defined map[string]int) error {
-	for n := range objects(queries) {
-		if err := checkNode(n, defined); err != nil {
+// SkipChecks turns off the checks of parse trees. A test sets it to show that DuckDB's lock holds alone.
+var SkipChecks atomic.Bool
+
+// checkNodes refuses what a query may not read or call. It may read some tables beside input and batch.
+func checkNodes(queries []any, tables []string) error {
+	if SkipChecks.Load() {
+		return nil
+	}
+	for _, at := range find(queries, func(n node) bool { return isTable(n) || CheckCall(n) != nil }) {
+		if !isTable(at.node) {
+			return CheckCall(at.node)
+		}
+		if err := checkTable(at.node, hasName(tables, tableName(at.node)) || at.readsWithQuery()); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func checkNode(n node, defined map[string]int) error {
-	if isTable(n) {
-		return checkTable(n, defined)
+// readsWithQuery reports whether a table is a WITH query. Outside that query's scope, DuckDB would take the
+// name for a file.
+func (p *place) readsWithQuery() bool {
+	name := tableName(p.node)
+	for clause := range p.withClauses() {
+		if slices.ContainsFunc(clause, func(entry node) bool { return lower(entry, "key") == name }) {
+			return true
+		}
 	}
-	return CheckCall(n)
+	for ; p.parent != nil; p = p.parent {
+		if p.key == "right" && kind(p.parent.node) == "RECURSIVE_CTE_NODE" && lower(p.parent.node, "cte_name") == name {
+			return true
+		}
+	}
+	return false
 }
 
 // CheckCall returns a *Refusal for an object of a parse tree that calls what no query may call.
 func CheckCall(n map[string]any) error {
 	function := functionName(n)
 	switch {
+	case SkipChecks.Load():
 	case kind(n) == "TABLE_FUNCTION":
 		if name := functionName(child(n, "function")); !slices.Contains(tableFunctions, name) {
 			return at(n, "the table function %s is not supported: %s", name, insteadOf(name))
@@ -87,14 +107,14 @@ func CheckCall(n map[string]any) error {
 	return nil
 }
 
-func checkTable(n node, defined map[string]int) error {
+func checkTable(n node, defined bool) error {
 	if text(n, "schema_name") != "" || text(n, "catalog_name") != "" {
 		return at(n, "tables have no schema here: a query reads input (all of it) or batch (the micro-batch)")
 	}
-	if defined[tableName(n)] > 0 && slices.Contains(systemViews, tableName(n)) {
+	if slices.Contains(systemViews, tableName(n)) {
 		return at(n, "the name %s is reserved by DuckDB: give the table or WITH query another name", tableName(n))
 	}
-	if isData(n) || defined[fold(text(n, "table_name"))] > 0 {
+	if isData(n) || defined {
 		return nil
 	}
 	return at(n, "%v", NoTable(text(n, "table_name")))
@@ -141,9 +161,7 @@ func cteNames(v any, tables ...string) map[string]int {
 	}
 	for n := range objects(v) {
 		for _, e := range withQueries(n) {
-			if name := fold(text(e, "key")); !strings.Contains(name, "/") { // outside its scope, DuckDB would read the name as a file
-				names[name]++
-			}
+			names[lower(e, "key")]++
 		}
 	}
 	return names

@@ -2,10 +2,9 @@ package derive
 
 import (
 	"context"
-	"encoding/json"
 	"maps"
-	"reflect"
 	"slices"
+	"strings"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
@@ -51,27 +50,19 @@ func (d *deriver) callClocks(ctx context.Context, root node) error {
 			}
 			return aliased(copyOf(call), n["alias"]), true
 		})
-		if plan := d.unnamedPlan(ctx, root); plan != nil && reflect.DeepEqual(plan, d.unnamedPlan(ctx, called)) {
+		if plan := d.unnamedPlan(ctx, root); plan != "" && plan == d.unnamedPlan(ctx, called) {
 			overwrite(root, called)
 		}
 	}
 	return nil
 }
 
-// unnamedPlan returns a query's bound plan without aliases and positions; nil if it has none.
-func (d *deriver) unnamedPlan(ctx context.Context, root node) any {
+// unnamedPlan is unnamedPlans for one tree; "" after an error.
+func (d *deriver) unnamedPlan(ctx context.Context, root node) string {
 	query, err := d.overNoRows(ctx, root, d.columns)
 	if err != nil {
-		return nil
+		return ""
 	}
-	var document node
-	rows, err := d.q.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true, skip_empty := true)", query)
-	if err != nil || json.Unmarshal([]byte(rows[0][0]), &document) != nil {
-		return nil
-	}
-	for n := range objects(document) {
-		delete(n, "alias")
-		delete(n, "query_location")
-	}
-	return document["plans"]
+	plans, _ := unnamedPlans(ctx, d.q, query)
+	return strings.Join(plans, "")
 }

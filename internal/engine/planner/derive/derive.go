@@ -15,6 +15,7 @@ package derive
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"regexp"
 	"strings"
@@ -202,7 +203,7 @@ func Derive(ctx context.Context, q Querier, query string, in Table) (*Derivation
 }
 
 func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error) {
-	queries, types, err := d.read(ctx, query)
+	queries, err := d.read(ctx, query)
 	if err != nil {
 		return nil, err
 	}
@@ -214,38 +215,26 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 		return nil, refuse("the query reads no data: write FROM input (all of it) or FROM batch (each micro-batch)")
 	case inputs > 0 && batches > 0:
 		return nil, refuse("the query reads both input and batch: write FROM input (all of it) or FROM batch (each micro-batch)")
-	case batches > 0 && len(types) > 0:
+	case batches > 0 && len(queries) > 1:
 		return nil, refuse("each batch would have different columns: write the values of the PIVOT, as in ON k IN ('a', 'b'), or let it read input (all records)")
 	}
 	if err := checkSize(queries); err != nil {
 		return nil, err
 	}
 	traits, truncates := traitsOf(queries), inputs > 0 && anywhere(queries, d.truncates)
-	if len(d.in.Columns) == 0 && batches > 0 {
-		return &Derivation{Kind: Direct, Whole: query, PerMicroBatch: true, Reason: eachBatch, Traits: traits}, nil
-	} else if len(d.in.Columns) == 0 {
-		out := asWritten(query, nil, "the columns are known only when the previous stage has ended (`columns` declares them)")
-		out.Traits, out.Truncates = traits, truncates
-		out.FirstRecords, out.Limited = firstRecords(queries[len(queries)-1].(node))
-		return out, nil
-	}
-	if err := d.reach(ctx, queries); err != nil {
-		return nil, err
-	}
-	if err := d.callClocks(ctx, queries[len(queries)-1].(node)); err != nil {
-		return nil, err
-	}
 	volatile := volatileCalls(queries)
-	ordered := anywhere(queries, func(n node) bool { return len(list(n, "orders")) > 0 })
-	condition, err := d.fileCondition(ctx, queries, isData, d.isPerFile)
-	if err != nil {
-		return nil, err
-	}
 	var out *Derivation
-	if len(types) > 0 {
-		out, err = d.pivot(ctx, queries, types)
-	} else {
-		out, err = d.stages(ctx, query, queries[0].(node), inputs)
+	switch {
+	case len(d.in.Columns) > 0 || len(queries) > 1:
+		out, err = d.rewritten(ctx, query, queries, inputs)
+	case batches > 0:
+		out = &Derivation{Kind: Direct, Whole: query, Reason: eachBatch}
+	default:
+		out = asWritten(query, nil, "the columns are known only when the previous stage has ended (`columns` declares them)")
+		out.FirstRecords, out.Limited = firstRecords(queries[0].(node))
+	}
+	if m, ok := errors.AsType[misprint](err); ok {
+		out, err = d.unprinted(ctx, query, m)
 	}
 	if err != nil {
 		return nil, err
@@ -253,18 +242,84 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if d.in.Absent {
 		out.Kind, out.Reason = One, "one batch: the query reads no table"
 	}
-	out.BatchColumns, out.FileCondition, out.Traits, out.ordered = d.columns, condition, traits, ordered
+	out.BatchColumns, out.Traits = d.columns, traits
 	out.PerBatch, out.PerMicroBatch, out.Truncates = volatile, batches > 0, truncates
 	return out, nil
+}
+
+// rewritten derives a query from its trees, which it changes. It returns a misprint if they can't be printed.
+func (d *deriver) rewritten(ctx context.Context, query string, queries []any, inputs int) (out *Derivation, err error) {
+	root := queries[len(queries)-1].(node)
+	reprint, err := printOne(ctx, d.q, root)
+	if err != nil {
+		return nil, err
+	}
+	if err := d.reach(ctx, queries); err != nil {
+		return nil, err
+	}
+	if err := d.checkReprint(ctx, root, query, reprint); err != nil {
+		return nil, err
+	}
+	if err := d.callClocks(ctx, root); err != nil {
+		return nil, err
+	}
+	ordered := anywhere(queries, func(n node) bool { return len(list(n, "orders")) > 0 })
+	condition, err := d.fileCondition(ctx, queries, isData, d.isPerFile)
+	if err != nil {
+		return nil, err
+	}
+	if len(queries) > 1 {
+		out, err = d.pivot(ctx, queries)
+	} else {
+		out, err = d.stages(ctx, query, root, inputs)
+	}
+	if err != nil {
+		return nil, err
+	}
+	out.FileCondition, out.ordered = condition, ordered
+	return out, nil
+}
+
+// unprinted derives a query that DuckDB misprints. It runs as it is written, unless it needs a rewrite.
+func (d *deriver) unprinted(ctx context.Context, query string, m misprint) (*Derivation, error) {
+	root, err := parseOne(ctx, d.q, query)
+	if err != nil {
+		return nil, err
+	}
+	needs := func(what string) error {
+		return refuse("%v, and a query with %s can't run without that: write that part in another way, or move it to a stage of its own", m, what)
+	}
+	switch {
+	case anywhere(root, lacksValues):
+		return nil, needs("a PIVOT without a list of values")
+	case anywhere(root, isTimeKey):
+		return nil, needs("sliding or session windows")
+	}
+	d.setVirtual(nil)
+	written, err := d.bind(ctx, query)
+	if err != nil {
+		if d.setVirtual(d.mentionedVirtual(root)); len(d.virtual) > 0 {
+			if _, err = d.bind(ctx, query); err == nil {
+				err = needs("the column " + d.virtual[0].GetName())
+			}
+		}
+		return nil, err
+	}
+	if anywhere(root, isTableCalled(microBatch)) {
+		return &Derivation{Kind: Direct, Whole: query, ResultColumns: written, Reason: eachBatch}, nil
+	} else if d.in.Endless {
+		return nil, needs("a stream as its input")
+	}
+	return asWritten(query, written, "it runs as it is written, because "+m.Error()), nil
 }
 
 // stages derives a query of one statement.
 func (d *deriver) stages(ctx context.Context, query string, root node, inputs int) (*Derivation, error) {
 	written, wrong := d.bind(ctx, query)
 	result, err := d.describe(ctx, root, d.columns)
-	switch known := wrong == nil && (inputs > 0 || d.in.Absent) && len(d.virtual) == 0 && ctx.Err() == nil; {
+	switch known := wrong == nil && len(d.virtual) == 0 && ctx.Err() == nil; {
 	case known && (err != nil || !sameTypes(result, written)):
-		return asWritten(query, written, "the query can't be rewritten to run in parallel"), nil
+		return nil, misprint("its columns")
 	case err != nil:
 		return nil, cmp.Or(wrong, err)
 	}

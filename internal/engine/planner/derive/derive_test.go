@@ -64,7 +64,7 @@ func TestKinds(t *testing.T) {
 		"WITH RECURSIVE r AS (SELECT g FROM input UNION SELECT g + 1 FROM r WHERE g < 5) SELECT * FROM r":    "one batch: input is read in a place that is not understood",
 		"SELECT sum(n) FROM (SELECT unnest([g, a]) AS n FROM input) ":                                        "partial+merge",
 	} {
-		d, err := Derive(t.Context(), w.db, query, w.table())
+		d, err := Derive(t.Context(), w.db, w.withValues(query), w.table())
 		if err != nil {
 			t.Errorf("%s: %v", query, err)
 			continue
@@ -179,7 +179,7 @@ func TestAverages(t *testing.T) {
 	w.r = newRand(1)
 	w.columns = w.types("input")
 	query := "SELECT g, avg(a), avg(b), avg(t), avg(u), avg(hh), avg(d), avg(e), avg(f), avg(a) FILTER (WHERE z), avg(-b), avg(b // 1000000000000000) FROM input GROUP BY g ORDER BY g"
-	d, err := Derive(t.Context(), w.db, query, w.table())
+	d, err := Derive(t.Context(), w.db, w.withValues(query), w.table())
 	if err != nil || d.Kind != PartialMerge {
 		t.Fatal(d, err)
 	}
@@ -204,37 +204,39 @@ func TestAverages(t *testing.T) {
 func TestRefusals(t *testing.T) {
 	w := openWorld(t)
 	for query, want := range map[string]string{
-		"SELEC 1":                             "syntax error",
-		"SELECT 1 FROM input; SELECT 2":       "2 statements",
-		"":                                    "empty",
-		"COPY input TO 'x'":                   "only a SELECT",
-		"ATTACH 'x'":                          "only a SELECT",
-		"SET threads = 1":                     "only a SELECT",
-		"PRAGMA version":                      "only a SELECT",
-		"SHOW TABLES":                         "tables can't be listed",
-		"EXPLAIN FROM input":                  "only a SELECT",
-		"SELECT getenv('HOME') FROM input":    "getenv is not allowed",
-		"PIVOT read_text('x') ON content":     "read_text is not supported",
-		"PIVOT input ON nosuch":               "nosuch",
-		"PIVOT batch ON k USING sum(a)":       "write the values",
-		"PIVOT input ON k; DROP TABLE input":  "only a SELECT",
-		"SELECT 1":                            "reads no data",
-		"SELECT * FROM input, batch":          "reads both",
-		"SELECT * FROM inptu":                 `no table "inptu"`,
-		"SELECT * FROM 'x.csv'":               `no table "x.csv"`,
-		"SELECT * FROM main.input":            "no schema",
-		"SELECT * FROM input, read_csv('x')":  "read_csv is not supported",
-		"SELECT * FROM input, glob('*')":      "glob is not supported",
-		"WITH batch AS (SELECT 1) FROM input": "is reserved",
-		"SELECT nope FROM input":              "nope",
-		"SELECT ? FROM input":                 "no parameters",
-		"SELECT a FROM input GROUP BY k":      "GROUP BY",
-		"SELECT nosuch(a) FROM input":         "nosuch",
-		"SELECT\n  k FRM input":               "syntax error at or near \"input\"\n\nLINE 2:   k FRM input\n                ^",
-		"SELECT nope2 FROM input":             "LINE 1: SELECT nope2 FROM input\n               ^",
-		"SELECT k + a FROM input":             "No function matches",
+		"SELEC 1":                          "syntax error",
+		"SELECT 1 FROM input; SELECT 2":    "2 statements",
+		"":                                 "empty",
+		"COPY input TO 'x'":                "only a SELECT",
+		"ATTACH 'x'":                       "only a SELECT",
+		"SET threads = 1":                  "only a SELECT",
+		"PRAGMA version":                   "only a SELECT",
+		"SHOW TABLES":                      "tables can't be listed",
+		"EXPLAIN FROM input":               "only a SELECT",
+		"SELECT getenv('HOME') FROM input": "getenv is not allowed",
+		"PIVOT read_text('x') ON content":  "read_text is not supported",
+		`FROM input, (WITH "a.csv" AS (SELECT 1) SELECT 1), "a.csv"`: "there is no table",
+		`WITH "a.csv" AS (FROM "a.csv") FROM input, "a.csv"`:         "there is no table",
+		"PIVOT input ON nosuch":                                      "nosuch",
+		"PIVOT batch ON k USING sum(a)":                              "write the values",
+		"PIVOT input ON k; DROP TABLE input":                         "only a SELECT",
+		"SELECT 1":                                                   "reads no data",
+		"SELECT * FROM input, batch":                                 "reads both",
+		"SELECT * FROM inptu":                                        `no table "inptu"`,
+		"SELECT * FROM 'x.csv'":                                      `no table "x.csv"`,
+		"SELECT * FROM main.input":                                   "no schema",
+		"SELECT * FROM input, read_csv('x')":                         "read_csv is not supported",
+		"SELECT * FROM input, glob('*')":                             "glob is not supported",
+		"WITH batch AS (SELECT 1) FROM input":                        "is reserved",
+		"SELECT nope FROM input":                                     "nope",
+		"SELECT ? FROM input":                                        "no parameters",
+		"SELECT a FROM input GROUP BY k":                             "GROUP BY",
+		"SELECT nosuch(a) FROM input":                                "nosuch",
+		"SELECT\n  k FRM input":                                      "syntax error at or near \"input\"\n\nLINE 2:   k FRM input\n                ^",
+		"SELECT nope2 FROM input":                                    "LINE 1: SELECT nope2 FROM input\n               ^",
+		"SELECT k + a FROM input":                                    "No function matches",
 	} {
-		_, err := Derive(t.Context(), w.db, query, w.table())
+		_, err := Derive(t.Context(), w.db, w.withValues(query), w.table())
 		var refused *Refusal
 		if !errors.As(err, &refused) || !strings.Contains(refused.Message, want) {
 			t.Errorf("%s: want a refusal with %q, got %v", query, want, err)
@@ -313,7 +315,7 @@ func TestForbidden(t *testing.T) {
 	for _, query := range forbidden {
 		query = strings.ReplaceAll(query, "%s", file)
 		var refused *Refusal
-		if d, err := Derive(t.Context(), w.db, query, w.table()); !errors.As(err, &refused) {
+		if d, err := Derive(t.Context(), w.db, w.withValues(query), w.table()); !errors.As(err, &refused) {
 			t.Errorf("%s: was not refused: %v, %v", query, d, err)
 		} else if strings.Contains(refused.Message, "secret\n") {
 			t.Errorf("%s: %s", query, refused.Message)
@@ -335,7 +337,7 @@ func TestPrefix(t *testing.T) {
 		"SELECT DISTINCT a FROM input LIMIT 3":   -1,
 		"SELECT a FROM input OFFSET 3":           -1,
 	} {
-		d, err := Derive(t.Context(), w.db, query, w.table())
+		d, err := Derive(t.Context(), w.db, w.withValues(query), w.table())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -457,7 +459,7 @@ func TestTheCatalogIsOutOfReach(t *testing.T) {
 		}
 		for _, name := range names {
 			query := strings.ReplaceAll(c.query, "@", name[0])
-			if _, err := Derive(t.Context(), w.db, query, w.table()); err == nil || !strings.Contains(err.Error(), c.want) {
+			if _, err := Derive(t.Context(), w.db, w.withValues(query), w.table()); err == nil || !strings.Contains(err.Error(), c.want) {
 				t.Errorf("%s: %v", query, err)
 			}
 		}

@@ -3,7 +3,6 @@ package derive
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -64,7 +63,7 @@ func printOver(ctx context.Context, q Querier, root node, standIn func(i int, ta
 	var pairs []string
 	for i, table := range tablesBelow(root) {
 		if sql := standIn(i, table); sql != "" {
-			marker := "t" + fold(rand.Text()) // no string in the query can contain it
+			marker := newMarker()
 			table["alias"], table["table_name"] = alias(table), marker
 			pairs = append(pairs, marker, sql)
 		}
@@ -114,12 +113,16 @@ func refusal(err error) error {
 // bind returns the columns of a query as it is written, or DuckDB's own error. Here `*` wrongly
 // includes the virtual columns.
 func (d *deriver) bind(ctx context.Context, query string) ([]*pb.Column, error) {
-	before := fmt.Sprintf("WITH input AS (%s), batch AS (%[1]s) SELECT * FROM (\n", emptyTable(d.columns))
-	columns, err := d.q.Describe(ctx, before+strings.TrimRight(query, "; \t\r\n")+"\n)")
+	columns, err := d.q.Describe(ctx, d.overEmptyInput(query))
 	if err != nil && ctx.Err() == nil {
-		return nil, refuse("%s", moved(err.Error(), strings.Count(before, "\n")))
+		return nil, refuse("%s", moved(err.Error(), 1+2*strings.Count(emptyTable(d.columns), "\n")))
 	}
 	return columns, err
+}
+
+// overEmptyInput returns a checked query with empty tables as input and batch. The query starts on a new line.
+func (d *deriver) overEmptyInput(query string) string {
+	return fmt.Sprintf("WITH input AS (%s), batch AS (%[1]s) SELECT * FROM (\n%s\n)", emptyTable(d.columns), strings.TrimRight(query, "; \t\r\n"))
 }
 
 // moved corrects the line number in DuckDB's message about a query that had some lines above it.

@@ -13,7 +13,7 @@ func TableCondition(ctx context.Context, q Querier, query string, in Table, tabl
 	if table.Name != "" {
 		d.relations[fold(table.Name)] = table
 	}
-	queries, _, err := d.read(ctx, query)
+	queries, err := d.read(ctx, query)
 	if err == nil {
 		err = d.reach(ctx, queries)
 	}

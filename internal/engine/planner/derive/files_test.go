@@ -41,7 +41,7 @@ func TestFileCondition(t *testing.T) {
 		"SELECT lower(country) AS country FROM input WHERE country = 'AT'":                   `(country = 'AT')`,
 		"PIVOT (FROM input WHERE year = 2026) ON country":                                    ``,
 	} {
-		d, err := Derive(t.Context(), w.db, query, in)
+		d, err := Derive(t.Context(), w.db, w.withValues(query), in)
 		if err != nil {
 			if want != "" {
 				t.Errorf("%s: %v", query, err)

@@ -98,7 +98,7 @@ func conjuncts(condition node) (parts []node) {
 func conjunction(conditions []node) node {
 	switch len(conditions) {
 	case 0:
-		return node{"class": "CAST", "type": "OPERATOR_CAST", "alias": "", "child": integer(1), "cast_type": node{"id": "BOOLEAN", "type_info": nil}, "try_cast": false}
+		return castNode(integer(1), "BOOLEAN")
 	case 1:
 		return conditions[0]
 	}

@@ -74,7 +74,7 @@ func (j *joined) takeConditions(n node, optional bool) []node {
 	taken := append(j.takeConditions(child(n, "left"), optional || full), j.takeConditions(child(n, "right"), optional || !inner)...)
 	if inner && !optional {
 		if always := conjunction(nil); on != nil && canonical(on) != canonical(always) {
-			n["condition"] = always // see keepCrossJoins
+			n["condition"] = always
 			taken = append(taken, conjuncts(on)...)
 		}
 		return taken

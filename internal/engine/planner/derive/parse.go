@@ -3,6 +3,9 @@ package derive
 import (
 	"context"
 	"errors"
+	"fmt"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // Parse returns the parse tree of one SELECT, as json_serialize_sql writes it. For another statement,
@@ -13,7 +16,33 @@ func Parse(ctx context.Context, q Querier, query string) (map[string]any, error)
 
 // ColumnNames returns the names that DuckDB gives expressions of a SELECT list that have no alias.
 func ColumnNames(ctx context.Context, q Querier, expressions []map[string]any) ([]string, error) {
-	return printExpressions(ctx, q, expressions)
+	names, err := printUnchecked(ctx, q, selectEach(expressions)...)
+	return withoutSelect(names), err
+}
+
+// ParseColumns returns the columns of a list such as "id BIGINT, seen TIMESTAMP", with their types as DuckDB
+// spells them. It returns a *Refusal for any other text, without binding it.
+func ParseColumns(ctx context.Context, q Querier, definitions string) ([]*pb.Column, error) {
+	const layout = "SELECT unnest(CAST(NULL AS STRUCT(%s\n)))"
+	query := fmt.Sprintf(layout, definitions)
+	parsed, err := parse(ctx, q, fmt.Sprintf(layout, "a INT")+";"+query)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkNodes(parsed, nil); err != nil {
+		return nil, err
+	}
+	for n := range objects(parsed) {
+		delete(n, "cast_type")
+	}
+	if onlyTypes := len(parsed) == 2 && firstChange(parsed[0].(node), parsed[1].(node)) == nil; !onlyTypes && !SkipChecks.Load() {
+		return nil, refuse("it has more than names and types")
+	}
+	columns, err := q.Describe(ctx, query)
+	if err != nil {
+		return nil, refusal(err)
+	}
+	return columns, nil
 }
 
 // Locate adds a line of the query and a caret to a *Refusal that has a position. It returns other errors

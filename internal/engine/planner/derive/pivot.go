@@ -2,66 +2,117 @@ package derive
 
 import (
 	"context"
-	"errors"
+	"fmt"
 	"slices"
-	"strings"
-
-	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// asEnum precedes the query for the values in a statement that creates a type.
-const asEnum = " AS ENUM ("
+// PivotValues stands for the values of a PIVOT that come from the data: ON k IN (__values()) means ON k, and
+// ON k IN (__values((query))) means ON k IN (query). Package script writes it, because DuckDB gives no tree for
+// the usual forms. As in DuckDB, the values become an ENUM type before the query runs.
+const PivotValues = "__values"
 
-// read parses a query. A PIVOT without a list of values has several queries, since DuckDB first
-// creates types for the values. Types are the beginnings of those CREATE statements.
-func (d *deriver) read(ctx context.Context, query string) (queries []any, types []string, err error) {
-	queries, err = parse(ctx, d.q, query)
-	if errors.Is(err, ErrNoTree) {
-		return d.readPivot(ctx, query)
+// maxPivots limits the uses of PivotValues in a query. Each copies a part of the query.
+const maxPivots = 64
+
+func pivotType(i int) string { return fmt.Sprint("__pivot_enum_", i) }
+
+// read parses a query. The last of the queries is the user's, and those before it find the values of its PIVOTs.
+func (d *deriver) read(ctx context.Context, query string) ([]any, error) {
+	parsed, err := parse(ctx, d.q, query)
+	if err != nil {
+		return nil, err
+	} else if len(parsed) > 1 {
+		return nil, refuse("%d statements, but only one SELECT is allowed: remove all but one", len(parsed))
 	}
-	if len(queries) > 1 {
-		err = refuse("%d statements, but only one SELECT is allowed: remove all but one", len(queries))
+	open := find(parsed, lacksValues)
+	if len(open) > maxPivots {
+		return nil, refuse("more than %d columns of PIVOTs lack their values: write them, as in ON k IN ('a', 'b')", maxPivots)
 	}
-	return queries, nil, err
+	var queries []any
+	for len(open) > 0 { // a PIVOT that reads another one waits for its type
+		next := slices.IndexFunc(open, func(at *place) bool {
+			return !anywhere(valuesQuery(at), lacksValues)
+		})
+		at := open[next]
+		name, values := pivotType(len(queries)), valuesQuery(at)
+		at.node["pivot_enum"], at.node["entries"] = name, []any{}
+		queries, open = append(queries, values), slices.Delete(open, next, next+1)
+	}
+	return append(queries, parsed[0]), nil
 }
 
-func (d *deriver) readPivot(ctx context.Context, query string) (queries []any, types []string, err error) {
-	table := " (" + duckdb.ColumnList(distinctNames(slices.Concat(d.in.Columns, d.in.Virtual))) + ")"
-	tables := "CREATE TEMP TABLE input" + table + "; CREATE TEMP TABLE batch" + table
-	for _, name := range d.in.Others {
-		columns, err := d.q.Describe(ctx, "FROM "+quote(name))
-		if err != nil {
-			return nil, nil, err
-		}
-		tables += "; CREATE TEMP TABLE " + quote(name) + " (" + duckdb.ColumnList(columns) + ")"
-	}
-	statements, failed := duckdb.Statements(ctx, tables, query)
-	if len(statements) == 0 {
-		if kind, known := duckdb.KindOf(failed); known && kind != duckdb.KindQuery || !known && failed != nil {
-			return nil, nil, failed
-		}
-		return nil, nil, ErrNoTree
-	}
-	for i, s := range statements {
-		if head, values, made := strings.Cut(s, asEnum); made && strings.HasPrefix(s, "CREATE ") {
-			types, statements[i] = append(types, head+asEnum), strings.TrimSuffix(values, ")")
+func lacksValues(n node) bool { return valuesCall(n) != nil }
+
+// valuesCall returns the call of PivotValues in a column of a PIVOT; nil for any other node.
+func valuesCall(n node) node {
+	if entries := nodes(n, "entries"); len(entries) == 1 && len(list(n, "pivot_expressions")) == 1 {
+		if e := child(entries[0], "star_expr"); functionName(e) == PivotValues {
+			return e
 		}
 	}
-	if queries, err = parse(ctx, d.q, strings.Join(statements, ";\n")); err != nil {
-		return nil, nil, err
+	return nil
+}
+
+// valuesQuery returns a new query for the values of a PIVOT's column.
+func valuesQuery(at *place) node {
+	if given := nodes(valuesCall(at.node), "children"); len(given) == 1 && class(given[0]) == "SUBQUERY" {
+		return at.withScope(child(child(given[0], "subquery"), "node"))
 	}
-	if _, _, err := check(queries, d.in.Others); err != nil {
-		return nil, nil, refuse("%v", err) // without its position, which is in DuckDB's text
+	e := nodes(at.node, "pivot_expressions")[0]
+	query := selectNode([]any{castNode(e, "VARCHAR")}, child(at.parent.node, "source"))
+	query["where_clause"] = node{"class": "OPERATOR", "type": "OPERATOR_IS_NOT_NULL", "alias": "", "children": []any{e}}
+	query["modifiers"] = []any{
+		node{"type": "DISTINCT_MODIFIER", "distinct_on_targets": []any{}},
+		node{"type": "ORDER_MODIFIER", "orders": []any{node{"type": "ASCENDING", "null_order": "ORDER_DEFAULT", "expression": integer(1)}}},
 	}
-	// The tables here are empty, so the PIVOT may have no columns yet.
-	if failed != nil && !strings.Contains(failed.Error(), "SELECT list is empty") {
-		return nil, nil, refusal(failed)
+	return at.withScope(query)
+}
+
+// withScope returns a copy of a query with the WITH queries that a place can read.
+func (p *place) withScope(query node) node {
+	query = copyOf(query)
+	for clause := range p.withClauses() {
+		if len(withQueries(query)) > 0 { // the clauses may have the same names
+			query = selectNode([]any{star()}, subqueryRef(query, ""))
+		}
+		prependWith(query, clause)
 	}
-	return queries, types, nil
+	return query
+}
+
+func hasPivotType(n node) bool { return text(n, "pivot_enum") != "" }
+
+// inventValues gives each column of a PIVOT one value in place of its type, which doesn't exist during planning.
+func inventValues(v any) {
+	for n := range objects(v) {
+		if hasPivotType(n) {
+			n["pivot_enum"], n["entries"] = "", []any{node{"values": []any{}, "star_expr": integer(0), "alias": ""}}
+		}
+	}
+}
+
+// checkPivots binds the PIVOTs whose sources have known columns, so that their errors come before any work.
+func (d *deriver) checkPivots(ctx context.Context, root node) error {
+	for _, at := range find(root, hasPivotType) {
+		if pivot := at.parent; !anywhere(pivot.withScope(selectNode(nil, child(pivot.node, "source"))), hasPivotType) {
+			alone := pivot.withScope(selectNode([]any{star()}, pivot.node))
+			inventValues(alone)
+			if _, err := d.describe(ctx, alone, d.columns); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // pivot derives a query of several statements. Its columns depend on the data, so it can't be split.
-func (d *deriver) pivot(ctx context.Context, queries []any, types []string) (*Derivation, error) {
+func (d *deriver) pivot(ctx context.Context, queries []any) (*Derivation, error) {
+	last := len(queries) - 1
+	if len(d.columns) > 0 {
+		if err := d.checkPivots(ctx, queries[last].(node)); err != nil {
+			return nil, err
+		}
+	}
 	var roots []node
 	for _, query := range queries {
 		roots = append(roots, overBatch(query.(node)))
@@ -70,11 +121,8 @@ func (d *deriver) pivot(ctx context.Context, queries []any, types []string) (*De
 	if err != nil {
 		return nil, err
 	}
-	for i, head := range types {
-		types[i] = head + texts[i] + ")"
+	for i, values := range texts[:last] {
+		texts[i] = fmt.Sprintf("CREATE OR REPLACE TEMP TYPE %s AS ENUM (%s)", pivotType(i), values)
 	}
-	return &Derivation{
-		Kind: One, Before: types, Whole: texts[len(types)],
-		Reason: "one batch: the columns of a PIVOT depend on all records",
-	}, nil
+	return &Derivation{Kind: One, Before: texts[:last], Whole: texts[last], Reason: "one batch: the columns of a PIVOT depend on all records"}, nil
 }

@@ -25,6 +25,10 @@ func TestOtherQueries(t *testing.T) {
 		"UNPIVOT (SELECT id, a, g FROM input) ON a, g ORDER BY ALL",
 		"FROM (SUMMARIZE SELECT id, a FROM input)",
 		"FROM (DESCRIBE input)",
+		"PIVOT (SELECT g // 2. AS half, k FROM input) ON half USING count(*) GROUP BY k ORDER BY k",
+		"WITH q AS (SELECT g, k FROM input), p AS (PIVOT q ON g GROUP BY k) PIVOT p ON k USING sum(\"1\") GROUP BY \"2\"",
+		"WITH q AS (SELECT g, k FROM input) PIVOT q ON g IN (WITH r AS (FROM input) SELECT DISTINCT g FROM r WHERE g > 1 ORDER BY g DESC)",
+		"PIVOT (PIVOT input ON g GROUP BY k, bo) ON bo USING sum(\"1\") GROUP BY k",
 		"TABLE input",
 		"FROM input SELECT en::ENUM('lo', 'hi', 'it''s')[] WHERE false",
 		"SELECT 1e400 AS x, -1e400 AS y, '\"value\":Infinity' AS s FROM input WHERE a < 1e400",
@@ -40,7 +44,7 @@ func TestOtherQueries(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		d, err := Derive(t.Context(), w.db, query, w.table())
+		d, err := Derive(t.Context(), w.db, w.withValues(query), w.table())
 		if err != nil {
 			t.Errorf("%s: %v", query, err)
 			continue
@@ -105,4 +109,15 @@ func TestAsItStands(t *testing.T) {
 	if diff := differ(want, got, false); diff != "" {
 		t.Error(diff)
 	}
+}
+
+// ReadScript returns a query as package script passes it on.
+var ReadScript func(ctx context.Context, db Querier, sql string) (string, error)
+
+// withValues gives the PIVOTs of a query their PivotValues.
+func (w *world) withValues(query string) string {
+	if edited, _ := ReadScript(w.t.Context(), w.db, query); strings.Contains(edited, PivotValues) {
+		return edited
+	}
+	return query
 }

@@ -27,19 +27,11 @@ func parse(ctx context.Context, q Querier, query string) ([]any, error) {
 	if strings.IndexByte(query, 0) >= 0 {
 		return nil, refuse("the query holds a NUL byte")
 	}
-	document, err := serialize(ctx, q, query)
-	if err == nil && text(document, "error_type") == "serialization" {
-		// A cast to an ENUM has a tree only in DuckDB's newer format.
-		const form = "SET storage_compatibility_version = "
-		if _, err = q.Rows(ctx, form+"'v1.5.0'"); err == nil {
-			document, err = serialize(ctx, q, query)
-			_, failed := q.Rows(ctx, form+"'v0.10.2'")
-			err = cmp.Or(err, failed)
-		}
-	}
+	documents, err := serialize(ctx, q, query)
 	if err != nil {
 		return nil, err
 	}
+	document := documents[0]
 	switch {
 	case text(document, "error_type") == "not implemented": // PIVOT, and statements other than SELECT
 		return nil, ErrNoTree
@@ -50,10 +42,7 @@ func parse(ctx context.Context, q Querier, query string) ([]any, error) {
 	}
 	var queries []any
 	for _, statement := range nodes(document, "statements") {
-		queries = append(queries, rewrite(statement["node"], func(n node) (node, bool) {
-			keepCrossJoins(n)
-			return keepDouble(n)
-		}))
+		queries = append(queries, statement["node"])
 	}
 	return queries, nil
 }
@@ -75,12 +64,42 @@ func parseOne(ctx context.Context, q Querier, query string) (node, error) {
 	return queries[0].(node), nil
 }
 
-func serialize(ctx context.Context, q Querier, query string) (document node, err error) {
-	rows, err := q.Rows(ctx, "SELECT json_serialize_sql(CAST(? AS VARCHAR))", query)
+// serialize returns DuckDB's document for each text, with the trees of its statements or with an error.
+func serialize(ctx context.Context, q Querier, texts ...string) ([]node, error) {
+	encoded, err := evaluate(ctx, q, serializeCall, texts)
 	if err != nil {
 		return nil, refusal(err)
 	}
-	decoder := json.NewDecoder(strings.NewReader(bound.QuoteInfinity(rows[0][0])))
+	documents := make([]node, len(texts))
+	for i, document := range encoded {
+		if documents[i], err = decode(document); text(documents[i], "error_type") == "serialization" {
+			documents[i], err = serializeNewer(ctx, q, texts[i])
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return documents, nil
+}
+
+const serializeCall = "json_serialize_sql(CAST(? AS VARCHAR))"
+
+// serializeNewer returns a document in DuckDB's newer format. A cast to an ENUM, and PivotValues, have a tree only there.
+func serializeNewer(ctx context.Context, q Querier, text string) (node, error) {
+	const form = "SET storage_compatibility_version = "
+	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	if _, err := q.Rows(uninterrupted, form+"'v1.5.0'"); err != nil {
+		return nil, err
+	}
+	encoded, err := evaluate(ctx, q, serializeCall, []string{text})
+	if _, failed := q.Rows(uninterrupted, form+"'v0.10.2'"); err != nil || failed != nil {
+		return nil, refusal(cmp.Or(err, failed))
+	}
+	return decode(encoded[0])
+}
+
+func decode(encoded string) (document node, err error) {
+	decoder := json.NewDecoder(strings.NewReader(bound.QuoteInfinity(encoded)))
 	decoder.UseNumber()
 	if err := decoder.Decode(&document); err != nil {
 		return nil, fmt.Errorf("read the parse tree: %w", err)
@@ -88,31 +107,16 @@ func serialize(ctx context.Context, q Querier, query string) (document node, err
 	return document, nil
 }
 
-// keepCrossJoins writes the CROSS JOINs directly inside another join as JOIN ON true. DuckDB would print a
-// comma, which binds less tightly than that join.
-func keepCrossJoins(n node) {
-	if kind(n) != "JOIN" || text(n, "ref_type") == "CROSS" {
-		return
+// evaluate returns the values of an expression with one parameter, with one call of DuckDB.
+func evaluate(ctx context.Context, q Querier, expression string, arguments []string) ([]string, error) {
+	if len(arguments) == 0 {
+		return nil, nil
 	}
-	for _, side := range []node{child(n, "left"), child(n, "right")} {
-		if text(side, "ref_type") == "CROSS" {
-			side["ref_type"], side["condition"] = "REGULAR", conjunction(nil)
-		}
+	rows, err := q.Rows(ctx, "SELECT "+repeated(expression, len(arguments)), arguments...)
+	if err != nil {
+		return nil, err
 	}
-}
-
-// keepDouble casts a number like 1e3, which DuckDB would print as a DECIMAL.
-func keepDouble(n node) (node, bool) {
-	double := node{"id": "DOUBLE", "type_info": nil}
-	if class(n) != "CONSTANT" || text(child(child(n, "value"), "type"), "id") != "DOUBLE" {
-		return n, false
-	}
-	if value := child(n, "value"); text(value, "value") != "" { // infinity
-		child(value, "type")["id"] = "VARCHAR"
-	}
-	cast := node{"class": "CAST", "type": "OPERATOR_CAST", "alias": n["alias"], "child": n, "cast_type": double, "try_cast": false}
-	n["alias"] = ""
-	return cast, true
+	return rows[0], nil
 }
 
 // number returns an integer of a tree; -1 if v is none.
@@ -132,49 +136,8 @@ func encode(n node) string {
 	return string(document)
 }
 
-// printAll turns query nodes back into SQL, with one call of DuckDB.
-func printAll(ctx context.Context, q Querier, queries ...node) ([]string, error) {
-	if len(queries) == 0 {
-		return nil, nil
-	}
-	documents := make([]string, len(queries))
-	for i, query := range queries {
-		documents[i] = encode(node{"error": false, "statements": []any{node{"node": query, "named_param_map": []any{}}}})
-	}
-	rows, err := q.Rows(ctx, "SELECT "+repeated("json_deserialize_sql(CAST(? AS JSON))", len(queries)), documents...)
-	if err != nil {
-		return nil, fmt.Errorf("print the query: %w", err)
-	}
-	return rows[0], nil
-}
-
 // repeated returns a SQL list of n equal items.
 func repeated(item string, n int) string { return strings.Join(slices.Repeat([]string{item}, n), ", ") }
-
-func printOne(ctx context.Context, q Querier, query node) (string, error) {
-	texts, err := printAll(ctx, q, query)
-	if err != nil {
-		return "", err
-	}
-	return texts[0], nil
-}
-
-// printExpressions turns expressions into SQL.
-func printExpressions(ctx context.Context, q Querier, expressions []node) ([]string, error) {
-	queries := make([]node, len(expressions))
-	for i, e := range expressions {
-		bare := copyOf(e)
-		if class(bare) != "LAMBDA" {
-			bare["alias"] = ""
-		}
-		queries[i] = selectNode([]any{bare}, node{"type": "EMPTY", "alias": "", "sample": nil})
-	}
-	texts, err := printAll(ctx, q, queries...)
-	for i := range texts {
-		texts[i] = strings.TrimPrefix(texts[i], "SELECT ")
-	}
-	return texts, err
-}
 
 func selectNode(items []any, from node) node {
 	return node{
@@ -220,6 +183,11 @@ func integer(n int) node {
 			"value": json.Number(strconv.Itoa(n)),
 		},
 	}
+}
+
+// castNode returns a cast to a type without parameters.
+func castNode(e node, typ string) node {
+	return node{"class": "CAST", "type": "OPERATOR_CAST", "alias": "", "child": e, "cast_type": node{"id": typ, "type_info": nil}, "try_cast": false}
 }
 
 // call returns a call of a function.

@@ -9,7 +9,7 @@ import (
 )
 
 // enumStatement matches the statements that run before a PIVOT. The group is the query inside.
-var enumStatement = regexp.MustCompile(`(?s)^CREATE (?:OR REPLACE )?(?:TEMP |TEMPORARY )?TYPE (?:\w+|"[\w-]+") AS ENUM \((.*)\)$`)
+var enumStatement = regexp.MustCompile(`(?s)^CREATE OR REPLACE TEMP TYPE \w+ AS ENUM \((.*)\)$`)
 
 // Verify applies the rules for a user's query to a step that another worker has derived.
 // It returns a *Refusal if the step does more than select from its batch and its tables.
@@ -38,7 +38,7 @@ func Verify(ctx context.Context, q Querier, step *pb.SqlStep) error {
 			return refuse("a query sets the seed of other jobs")
 		}
 		// Unlike a user's query, a derived one may define `input`.
-		if err := checkNodes(parsed, cteNames(parsed, tables...)); err != nil {
+		if err := checkNodes(parsed, tables); err != nil {
 			return err
 		}
 	}

@@ -17,9 +17,7 @@ import (
 // it without, so a column, alias or table of the user's keeps its name. Reach then rewrites the tree, so that
 // `*` and similar forms leave the virtual columns out.
 func (d *deriver) reach(ctx context.Context, queries []any) error {
-	named := slices.DeleteFunc(slices.Clone(d.in.Virtual), func(c *pb.Column) bool {
-		return hasColumn(d.in.Columns, c.GetName()) || !mentions(queries, c.GetName())
-	})
+	named := d.mentionedVirtual(queries)
 	d.setVirtual(named)
 	for _, c := range named {
 		with := d.virtual
@@ -29,6 +27,13 @@ func (d *deriver) reach(ctx context.Context, queries []any) error {
 		}
 	}
 	return d.hideAll(ctx, queries)
+}
+
+// mentionedVirtual returns the virtual columns that a tree may name.
+func (d *deriver) mentionedVirtual(v any) []*pb.Column {
+	return slices.DeleteFunc(slices.Clone(d.in.Virtual), func(c *pb.Column) bool {
+		return hasColumn(d.in.Columns, c.GetName()) || !mentions(v, c.GetName())
+	})
 }
 
 func (d *deriver) setVirtual(virtual []*pb.Column) {
@@ -55,12 +60,7 @@ func (d *deriver) keepAliases(ctx context.Context, queries []any, c *pb.Column) 
 
 // binds reports whether DuckDB finds all names of some queries. It consumes them.
 func (d *deriver) binds(ctx context.Context, queries []any) bool {
-	for n := range objects(queries) {
-		if text(n, "pivot_enum") != "" { // the type of a PIVOT's values doesn't exist yet
-			values := slices.Repeat([]any{integer(0)["value"]}, len(list(n, "pivot_expressions")))
-			n["pivot_enum"], n["entries"] = "", []any{node{"values": values, "star_expr": nil, "alias": ""}}
-		}
-	}
+	inventValues(queries)
 	return d.hideAll(ctx, queries) == nil && !slices.ContainsFunc(queries, func(query any) bool {
 		_, err := d.describe(ctx, query.(node), d.columns)
 		return err != nil
@@ -215,7 +215,7 @@ func (d *deriver) rowUses(ctx context.Context, t any, n, table node) ([]*place, 
 		root = t.([]any)[len(t.([]any))-1].(node)
 	}
 	plan := d.unnamedPlan(ctx, root)
-	if plan == nil { // the query may bind only after the rewrite, or after its PIVOT has run
+	if plan == "" { // the query may bind only after the rewrite, or after its PIVOT has run
 		return d.likelyRowUses(ctx, t, n, table, uses)
 	}
 	row, err := d.rowOf(ctx, table, d.columns)
@@ -226,7 +226,7 @@ func (d *deriver) rowUses(ctx context.Context, t any, n, table node) ([]*place, 
 		written := maps.Clone(at.node)
 		defer overwrite(at.node, written)
 		overwrite(at.node, aliased(copyOf(row), written["alias"]))
-		return !reflect.DeepEqual(plan, d.unnamedPlan(ctx, root))
+		return plan != d.unnamedPlan(ctx, root)
 	}), nil
 }
 

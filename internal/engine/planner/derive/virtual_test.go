@@ -94,7 +94,7 @@ func TestVirtual(t *testing.T) {
 			t.Errorf("%s: DuckDB: %v", query, err)
 			continue
 		}
-		d, err := Derive(t.Context(), w.db, strings.ReplaceAll(query, "$", "input"), in)
+		d, err := Derive(t.Context(), w.db, w.withValues(strings.ReplaceAll(query, "$", "input")), in)
 		if err != nil {
 			t.Errorf("%s: %v", query, err)
 			continue
@@ -146,7 +146,7 @@ func TestVirtualColumnsHideNoName(t *testing.T) {
 		"SELECT input.filename AS f, u.filename AS g FROM input JOIN u USING (a)":                             "SELECT 'f' AS f, 'x' AS g",
 		`SELECT -a AS "offset" FROM input WHERE "offset" < -1 UNION ALL SELECT max("offset")::INT FROM input`: "FROM (VALUES (-2), (7)) t(\"offset\")",
 	} {
-		d, err := Derive(t.Context(), w.db, query, in)
+		d, err := Derive(t.Context(), w.db, w.withValues(query), in)
 		if err != nil || d.FileCondition != "" || same == "" && len(d.BatchColumns) > len(in.Columns) {
 			t.Errorf("%s: %+v, %v", query, d, err)
 			continue

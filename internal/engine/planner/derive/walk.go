@@ -124,6 +124,23 @@ func (p *place) within(of string) bool {
 	return p != nil && (kind(p.node) == of || p.parent.within(of))
 }
 
+// withClauses yields the WITH queries that a place can read, clause by clause from the innermost. A WITH query
+// reads those before it in its clause.
+func (p *place) withClauses() iter.Seq[[]node] {
+	return func(yield func([]node) bool) {
+		for at := p; at.parent != nil; at = at.parent {
+			clause := withQueries(at.parent.node)
+			if at.parent.key == "cte_map" {
+				clause = nodes(at.parent.node, "map")
+				clause = clause[:slices.IndexFunc(clause, func(entry node) bool { return entry["key"] == at.node["key"] })]
+			}
+			if at.key != "cte_map" && len(clause) > 0 && !yield(clause) {
+				return
+			}
+		}
+	}
+}
+
 // find returns the places of all objects in v that satisfy is, in the order of walk.
 func find(v any, is func(n node) bool) (found []*place) {
 	var visit func(v any, parent *place, key string)

@@ -67,7 +67,7 @@ func (w *world) table() Table {
 
 func openWorld(t testing.TB) *world {
 	t.Helper()
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

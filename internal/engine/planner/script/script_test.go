@@ -14,7 +14,7 @@ func open(t *testing.T) *duckdb.DB {
 	if !duckdb.Built {
 		t.Skip("this build has no SQL")
 	}
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err == nil {
 		t.Cleanup(func() { db.Close() })
 		err = db.Exec(t.Context(), `CREATE TABLE t AS FROM (VALUES (1, 'x', [1, 2]), (2, 'Y', [3]), (3, 'x', [])) v(a, s, l);

@@ -90,7 +90,8 @@ func nameParts(table node) []string {
 }
 
 // Rewrite returns the query with other tables. With returns the SQL for a reference, a quoted name or a
-// subquery, or "" to keep it. Each table keeps its alias, and each column its name.
+// subquery, or "" to keep it. Each table keeps its alias, and each column its name. Each PIVOT gets a
+// list of values: see derive.PivotValues.
 func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) string) (string, error) {
 	var edits []edit
 	var items []node
@@ -98,6 +99,9 @@ func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) 
 		if sql := with(r); sql != "" {
 			edits, items = append(edits, q.tree.replace(r, sql)), append(items, r.place.item)
 		}
+	}
+	for i, sql := range q.tree.inserted {
+		edits = append(edits, edit{span{i + 1, i + 1}, sql})
 	}
 	names, err := q.tree.keepNames(ctx, db, items)
 	return q.tree.edited(append(edits, names...)), err

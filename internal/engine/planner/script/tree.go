@@ -42,6 +42,8 @@ type tree struct {
 	all []*place // its nodes
 	// offsets are the tokens' positions in the text that DuckDB has parsed.
 	offsets []int
+	// inserted is the text that DuckDB has parsed after some tokens: see pivotValues.
+	inserted map[int]string
 }
 
 // parse lets DuckDB parse a SELECT.
@@ -49,7 +51,8 @@ func parse(ctx context.Context, db derive.Querier, sql string) (*tree, error) {
 	t := &tree{source: newSource(sql)}
 	root, err := derive.Parse(ctx, db, t.with(nil))
 	if errors.Is(err, derive.ErrNoTree) {
-		if root, err = derive.Parse(ctx, db, t.with(t.pivotValues())); err != nil {
+		t.inserted = t.pivotValues()
+		if root, err = derive.Parse(ctx, db, t.with(t.inserted)); err != nil {
 			err = derive.ErrNoTree
 		}
 	}
@@ -87,9 +90,9 @@ func (s *source) pivotValues() map[int]string {
 		for _, column := range s.split(columns, ",") {
 			switch in := s.find(column, "in"); {
 			case in == column.to:
-				after[column.to-1] = " IN (NULL) "
+				after[column.to-1] = " IN (" + derive.PivotValues + "()) "
 			case s.opensQuery(in + 1): // the subquery becomes a part of one value
-				after[in], after[s.token(in+1).last] = " (0 + ", ") "
+				after[in], after[s.token(in+1).last] = " ("+derive.PivotValues+"(", ")) "
 			}
 		}
 	}

@@ -18,28 +18,25 @@ import (
 	"github.com/millrace/millrace/internal/engine/uploads"
 )
 
-// Engine holds the DuckDB instances of a worker. They pass from planning to batches and from stage to
-// stage, since starting one takes longer than a small query. It is safe for use by several goroutines.
+// Engine holds the DuckDB instances of a worker. They pass from stage to stage and from job to
+// job, since starting one takes longer than a small query. It is safe for use by several goroutines.
 type Engine struct {
 	opts     Options
 	excerpts excerpt.Disk
 	// The copies of broadcast tables have these budgets.
 	sharedMemory, sharedDisk budget
 
-	lock   sync.Mutex
-	spares []spare
-	idle   []*instance // the one used last at the end
-	inUse  int
-	most   int // in use at one time
-	steps  int // that are open
-	rest   *time.Timer
+	lock     sync.Mutex
+	planners []*Planner  // that are idle
+	idle     []*instance // the one used last at the end
+	inUse    int
+	most     int // in use at one time
+	steps    int // that are open
+	rest     *time.Timer
 }
 
-// spare waits for an unlocked instance to start.
-type spare func() (*duckdb.DB, error)
-
-// maxSpares is how many unlocked instances are kept: one for planning, and one that starts meanwhile.
-const maxSpares = 2
+// maxPlanners is how many idle planners are kept.
+const maxPlanners = 2
 
 // NewEngine makes an engine without an instance.
 func NewEngine(o Options) *Engine {
@@ -49,24 +46,24 @@ func NewEngine(o Options) *Engine {
 	}
 }
 
-// Warm starts an instance in the background, unless the engine has one.
+// Warm starts an instance in the background, unless the engine has one for batches.
 func (e *Engine) Warm() {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if len(e.spares)+len(e.idle)+e.inUse == 0 {
-		opened := sync.OnceValues(duckdb.Open)
-		go opened()
-		e.spares = append(e.spares, opened)
+	if len(e.idle)+e.inUse == 0 {
+		duckdb.OpenAhead()
 	}
 }
 
-// Planner starts a planner, which leaves its instance to the batches.
+// Planner returns an idle planner, or a new one.
 func (e *Engine) Planner() (*Planner, error) {
-	db, err := e.takeSpare()
-	if err != nil {
-		return nil, err
+	if !e.opts.Alone {
+		defer e.Warm() // the batches need another instance
 	}
-	return &Planner{DB: db, engine: e}, nil
+	if p := e.takePlanner(); p != nil {
+		return p, nil
+	}
+	return newPlanner(e.opts, e)
 }
 
 // Step returns the step for a query over the table `batch`. Its Run may be called from several
@@ -98,36 +95,31 @@ func (e *Engine) Close() (err error) {
 			go i.close()
 		}
 	}
-	for _, spare := range e.spares {
-		go func() {
-			if db, err := spare(); err == nil {
-				db.Close()
-			}
-		}()
+	for _, p := range e.planners {
+		go p.DB.Close()
 	}
-	e.idle, e.spares = nil, nil
+	e.idle, e.planners = nil, nil
 	return err
 }
 
-// takeSpare returns the latest spare instance, or a new one.
-func (e *Engine) takeSpare() (*duckdb.DB, error) {
-	next := spare(duckdb.Open)
-	e.lock.Lock()
-	if last := len(e.spares) - 1; last >= 0 {
-		next, e.spares = e.spares[last], e.spares[:last]
-	}
-	e.lock.Unlock()
-	return next()
-}
-
-// keepSpare keeps an instance that isn't locked. It closes it if there are enough.
-func (e *Engine) keepSpare(db *duckdb.DB) error {
+// takePlanner returns the latest idle planner; nil if there is none.
+func (e *Engine) takePlanner() (p *Planner) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if len(e.spares) == maxSpares {
-		return db.Close()
+	if last := len(e.planners) - 1; last >= 0 {
+		p, e.planners = e.planners[last], e.planners[:last]
 	}
-	e.spares = append(e.spares, func() (*duckdb.DB, error) { return db, nil })
+	return p
+}
+
+// keepPlanner keeps a planner without tables. It closes its instance if there are enough.
+func (e *Engine) keepPlanner(p *Planner) error {
+	e.lock.Lock()
+	defer e.lock.Unlock()
+	if len(e.planners) == maxPlanners {
+		return p.DB.Close()
+	}
+	e.planners = append(e.planners, p)
 	return nil
 }
 

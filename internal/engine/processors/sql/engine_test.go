@@ -32,6 +32,7 @@ func runStep(t *testing.T, step processor.Step, job string, in processor.Input, 
 
 func TestPlannerLeavesItsInstance(t *testing.T) {
 	e := newEngine(t)
+	e.opts.Alone = true
 	e.Warm()
 	for range 2 {
 		p, err := e.Planner()
@@ -41,13 +42,13 @@ func TestPlannerLeavesItsInstance(t *testing.T) {
 		if _, err := p.Rows(t.Context(), "SELECT 1"); err != nil {
 			t.Fatal(err)
 		}
-		if err := p.Close(); err != nil || len(e.spares) != 1 {
+		if err := p.Close(); err != nil || len(e.planners) != 1 {
 			t.Fatalf("the planner's instance is gone: %v", err)
 		}
 	}
 	step := e.Step(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)
 	runStep(t, step, "a", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n2\n")), "3")
-	if len(e.spares) != 0 || len(e.idle) != 1 {
+	if len(e.planners) != 0 || len(e.idle) != 1 {
 		t.Errorf("%d instances are idle", len(e.idle))
 	}
 	if err := step.Close(); err != nil || len(e.idle) != 1 {

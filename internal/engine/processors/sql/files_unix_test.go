@@ -3,8 +3,8 @@
 package sql
 
 import (
-	"errors"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -31,12 +31,17 @@ func TestAPipeInPlaceOfAFile(t *testing.T) {
 
 func TestATablesPathIsNoPattern(t *testing.T) {
 	dir, err := filepath.EvalSymlinks(t.TempDir())
-	p := openPlanner(t)
-	err = errors.Join(err, p.DB.Exec(t.Context(), "COPY (SELECT 1 AS a) TO '"+dir+"/to[k].parquet'; COPY (SELECT 2 AS a) TO '"+dir+"/tok.parquet'"))
 	if err != nil {
 		t.Fatal(err)
 	}
+	writeParquet(t, dir+"/to[k].parquet", "SELECT 1 AS a")
+	writeParquet(t, dir+"/tok.parquet", "SELECT 2 AS a")
 	table := streamTable(dir+"/to[k].parquet", &pb.Plan{Format: pb.Format_FORMAT_PARQUET, Columns: columns("a INTEGER")})
 	rows, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}, linesInput())
 	wantRows(t, rows, err, "1")
+	writeParquet(t, dir+`/d[\..\tok.parquet`, "SELECT 3 AS a")
+	table = streamTable(dir+`/d[\..\tok.parquet`, table.GetFiles())
+	if rows, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}, linesInput()); !strings.Contains(fatal(err), "backslash") {
+		t.Errorf("a path with a backslash gives %v, %v", rows, err)
+	}
 }

@@ -2,14 +2,13 @@ package sql
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"math"
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
-	"sync/atomic"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -73,9 +72,14 @@ func (e *Engine) folders(uploads string) []string {
 // to a quarter of its memory. Such an attempt may have all the worker's memory.
 const aloneMemory = 128 << 20
 
-// instances counts all instances so far. Each spills into its own folder, since their files have the
-// same names.
-var instances atomic.Uint64
+// instanceFolder returns a new path for the files of one instance; "" without a TempDir.
+func (o Options) instanceFolder() (string, error) {
+	if o.TempDir == "" {
+		return "", nil
+	}
+	parent, err := filepath.EvalSymlinks(o.TempDir)
+	return filepath.Join(parent, "duckdb-"+rand.Text()), err
+}
 
 // instance is a locked instance of DuckDB.
 type instance struct {
@@ -188,31 +192,34 @@ func (i *instance) spilled() bool {
 
 func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll(i.options.TempDir)) }
 
-// open returns a new locked instance of a kind.
+// open returns a new instance of a kind.
 func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
-	o := duckdb.Options{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: e.opts.MaxTempBytes, TimeZone: a.TimeZone, AllowedFolders: k.folders}
-	o.Progress = k.tracked
-	o.KeepFooters = k.files.cacheable() && e.opts.Idle == 0 // a stream's instance must outlive a change of its tables
+	s := duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: e.opts.MaxTempBytes, TimeZone: a.TimeZone, Progress: k.tracked}
+	s.KeepFooters = k.files.cacheable() && e.opts.Idle == 0 // a stream's instance must outlive a change of its tables
 	if a.Threads > 1 {
-		o.MemoryBytes -= min(a.MemoryBytes/4, aloneMemory)
+		s.MemoryBytes -= min(a.MemoryBytes/4, aloneMemory)
 	}
-	if e.opts.TempDir != "" {
-		folder, err := filepath.EvalSymlinks(e.opts.TempDir)
-		if err != nil {
-			return nil, err
-		}
-		o.TempDir = filepath.Join(folder, "duckdb-"+strconv.FormatUint(instances.Add(1), 10))
-	}
-	db, err := e.takeSpare()
-	if err != nil {
-		return nil, err
-	}
-	if err := db.Lock(ctx, o); err != nil {
-		db.Close()
-		return nil, err
-	}
-	return &instance{
-		db: db, options: o, memory: a.MemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders),
+	i := &instance{
+		options: duckdb.Options{AllowedFolders: k.folders, Settings: s},
+		memory:  a.MemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders),
 		tables: map[string]loadedTable{}, footers: changeTimes{},
-	}, nil
+	}
+	return i, e.start(ctx, i)
+}
+
+// start gives an instance its database and its folder.
+func (e *Engine) start(ctx context.Context, i *instance) (err error) {
+	if e.opts.Alone && len(i.options.AllowedFolders) == 0 {
+		if p := e.takePlanner(); p != nil {
+			i.db, i.options.TempDir = p.DB, p.folder
+			if err = i.db.EndPlanning(ctx, i.options.Settings); err != nil {
+				i.close()
+			}
+			return err
+		}
+	}
+	if i.options.TempDir, err = e.opts.instanceFolder(); err == nil {
+		i.db, err = duckdb.Open(i.options)
+	}
+	return err
 }

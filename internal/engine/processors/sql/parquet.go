@@ -118,6 +118,9 @@ func parquetQuery(in processor.Input, columns []*pb.Column, rows int64) (string,
 		if err != nil {
 			return "", err
 		}
+		if strings.Contains(path, `\`) && strings.ContainsAny(path, "*?[") { // DuckDB's patterns take \ for /
+			return "", processor.Fatal("SQL can't read %s, whose path has both a backslash and one of * ? [: rename it", part.Name)
+		}
 		if paths = append(paths, path); !part.Whole || i+1 == len(in.Parts) || !in.Parts[i+1].Whole {
 			selects, paths = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths, rows)), nil
 		}
@@ -148,7 +151,7 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 	if format.Find(in.Columns, "file_index") != nil {                                                              // the files' column hides DuckDB's
 		name := reader.Distinct(append(format.NamesOf(in.Columns), "filename"))[len(in.Columns)]
 		options += ", filename = " + duckdb.QuoteString(name)
-		file = fmt.Sprintf("list_position(%s, %s)", textList(paths), duckdb.QuoteName(name))
+		file = fmt.Sprintf("list_position(%s, %s)", duckdb.QuoteStrings(paths), duckdb.QuoteName(name))
 	}
 	floats := sync.OnceValue(func() (names [][]string) {
 		for _, part := range parts {
@@ -220,16 +223,7 @@ func pathList(paths []string) string {
 	for i, path := range paths {
 		escaped[i] = literally.Replace(path)
 	}
-	return textList(escaped)
-}
-
-// textList returns a SQL list of strings.
-func textList(texts []string) string {
-	quoted := make([]string, len(texts))
-	for i, text := range texts {
-		quoted[i] = duckdb.QuoteString(text)
-	}
-	return "[" + strings.Join(quoted, ", ") + "]"
+	return duckdb.QuoteStrings(escaped)
 }
 
 var literally = strings.NewReplacer("[", "[[]", "*", "[*]", "?", "[?]")

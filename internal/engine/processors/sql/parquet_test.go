@@ -3,6 +3,7 @@
 package sql
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"os"
@@ -16,7 +17,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // writeParquet writes the answer to a query, in row groups of 2048.
@@ -171,14 +174,20 @@ func TestParquetGone(t *testing.T) {
 
 func TestDescribeParquet(t *testing.T) {
 	dir := t.TempDir()
-	var paths []string
+	var shapes []*source.Shape
 	for i, query := range []string{"SELECT 1::INTEGER AS n, union_value(s := 'x') AS s", "SELECT 1.5::FLOAT AS N", "SELECT 1::BIGINT AS n, {'a': 1} AS z"} {
-		paths = append(paths, filepath.Join(dir, fmt.Sprint(i)))
-		writeParquet(t, paths[i], query)
+		path := filepath.Join(dir, fmt.Sprint(i))
+		writeParquet(t, path, query)
+		content, _ := os.ReadFile(path)
+		empty, err := excerpt.Empty(bytes.NewReader(content), int64(len(content)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		shapes = append(shapes, &source.Shape{Path: path, Empty: empty})
 	}
 	p := openPlanner(t)
 	for byName, want := range map[bool]string{false: "n INTEGER, s VARCHAR", true: "n FLOAT, s VARCHAR, z STRUCT(a INTEGER)"} {
-		got, err := p.DescribeParquet(t.Context(), paths, byName)
+		got, err := p.DescribeParquet(t.Context(), shapes, byName)
 		list := make([]string, len(got))
 		for i, c := range got {
 			list[i] = c.GetName() + " " + c.GetType()

@@ -4,26 +4,37 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// Planner is an unlocked DuckDB instance for planning, for one goroutine at a time. Its own methods
-// return failures of class FATAL.
+// Planner is a DuckDB instance for planning, for one goroutine at a time. It can't read any file of the worker,
+// not even in the data roots. Its own methods return failures of class FATAL.
 type Planner struct {
 	*duckdb.DB
-	engine *Engine  // that takes the instance over; nil for none
+	folder string   // the only one that it may read; it exists during DescribeParquet
+	engine *Engine  // that keeps it for the next job; nil for none
 	drops  []string // the statements that remove its tables
 }
 
-// OpenPlanner starts a planner with an instance of its own.
-func OpenPlanner() (*Planner, error) {
-	db, err := duckdb.Open()
-	return &Planner{DB: db}, err
+// OpenPlanner starts a planner that belongs to no engine.
+func OpenPlanner() (*Planner, error) { return newPlanner(Options{TempDir: os.TempDir()}, nil) }
+
+func newPlanner(o Options, e *Engine) (*Planner, error) {
+	folder, err := o.instanceFolder()
+	if err != nil {
+		return nil, err
+	}
+	db, err := duckdb.Open(duckdb.Options{TempDir: folder, Plans: true})
+	return &Planner{DB: db, folder: folder, engine: e}, err
 }
 
 // Close ends the planner.
@@ -34,7 +45,8 @@ func (p *Planner) Close() error {
 	if len(p.drops) > 0 && p.Exec(context.Background(), strings.Join(p.drops, "; ")) != nil {
 		return p.DB.Close()
 	}
-	return p.engine.keepSpare(p.DB)
+	p.drops = nil
+	return p.engine.keepPlanner(p)
 }
 
 // RowsAt is Rows with clocks that show a time, in microseconds since 1970. It is 0 if the query reads none.
@@ -78,20 +90,28 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 
 // CheckTexts fails for a text that doesn't fit a column's type, or that a cast would round.
 func (p *Planner) CheckTexts(ctx context.Context, c *pb.Column, texts []string) error {
-	quoted := make([]string, len(texts))
-	for i, text := range texts {
-		quoted[i] = duckdb.QuoteString(text)
-	}
-	_, err := p.Rows(ctx, fmt.Sprintf("SELECT count(%s) FROM unnest(CAST([%s] AS VARCHAR[])) texts(v)", checked("v", c), strings.Join(quoted, ", ")))
+	_, err := p.Rows(ctx, fmt.Sprintf("SELECT count(%s) FROM unnest(CAST(%s AS VARCHAR[])) texts(v)", checked("v", c), duckdb.QuoteStrings(texts)))
 	return err
 }
 
-// DescribeParquet returns the columns of the first Parquet file, or those of all files if byName is
-// set.
-func (p *Planner) DescribeParquet(ctx context.Context, paths []string, byName bool) ([]*pb.Column, error) {
+// DescribeParquet returns the columns of the first shape, or those of all shapes if byName is set. DuckDB reads
+// copies of the files without their rows.
+func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.Shape, byName bool) ([]*pb.Column, error) {
+	if err := os.Mkdir(p.folder, 0o700); err != nil {
+		return nil, err
+	}
+	defer os.RemoveAll(p.folder)
+	var paths, originals []string
+	for i, shape := range shapes {
+		path := filepath.Join(p.folder, strconv.Itoa(i)+".parquet")
+		if err := os.WriteFile(path, shape.Empty, 0o600); err != nil {
+			return nil, err
+		}
+		paths, originals = append(paths, path), append(originals, path, shape.Path)
+	}
 	columns, err := p.Describe(duckdb.WithoutLimit(ctx), fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", pathList(paths), byName))
 	if err != nil {
-		return nil, processor.Fatal("%s: %v", paths[0], err)
+		return nil, processor.Fatal("%s: %s", shapes[0].Path, strings.NewReplacer(originals...).Replace(err.Error()))
 	}
 	for _, c := range columns {
 		if !strings.ContainsAny(c.GetType(), `("`) || strings.HasPrefix(c.GetType(), "DECIMAL") {

@@ -18,7 +18,7 @@ import (
 
 func openDB(t *testing.T) *duckdb.DB {
 	t.Helper()
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -5,13 +5,13 @@ package sql
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -41,23 +41,27 @@ func TestLockedInstance(t *testing.T) {
 		t.Fatal(err)
 	}
 	a := newAttempt(t)
-	i, err := NewEngine(Options{}).open(t.Context(), kind{}, &a.Attempt)
+	e := newEngine(t)
+	idle, err := e.Planner()
+	if err != nil || idle.Close() != nil {
+		t.Fatal(err)
+	}
+	i, err := e.open(t.Context(), kind{}, &a.Attempt)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer i.close()
-	for _, query := range foreign {
-		if strings.Contains(query, "%s") {
-			query = fmt.Sprintf(query, file)
-		}
-		if rows, err := i.db.Rows(t.Context(), query); err == nil {
-			t.Errorf("%s: %q", query, rows)
-		}
+	if i.db.Exec(t.Context(), "SET threads = 4") == nil {
+		t.Error("a batch on a shared worker has changed a setting")
 	}
-	for _, statement := range []string{"SET threads = 4", "SET enable_external_access = true", "SET allowed_paths = ['/']",
-		"RESET lock_configuration", "INSTALL httpfs", "ATTACH '" + file + "'", "COPY (SELECT 1) TO '" + file + "'"} {
-		if err := i.db.Exec(t.Context(), statement); err == nil {
-			t.Errorf("%s: was done", statement)
+	for _, db := range []*duckdb.DB{i.db, openPlanner(t).DB} {
+		for _, statement := range append([]string{
+			"SET enable_external_access = true", "SET allowed_paths = ['/']", "SET profiling_output = '%s'", "RESET lock_configuration",
+			"INSTALL httpfs", "ATTACH '%s'", "COPY (SELECT 1) TO '%s'",
+		}, foreign...) {
+			if db.Exec(t.Context(), strings.ReplaceAll(statement, "%s", file)) == nil {
+				t.Errorf("%s: was done", statement)
+			}
 		}
 	}
 }

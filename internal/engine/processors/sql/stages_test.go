@@ -145,7 +145,7 @@ func TestBroadcastTablesAreKept(t *testing.T) {
 func TestJoinsKnowTheirSizes(t *testing.T) {
 	e, path := NewEngine(Options{}), filepath.Join(t.TempDir(), "n.parquet")
 	defer e.Close()
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

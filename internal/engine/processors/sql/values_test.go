@@ -16,7 +16,7 @@ import (
 
 // Each value is the one that DuckDB's read_csv gives. In a pattern, # is any digit.
 func TestValuesAreThoseOfReadCSV(t *testing.T) {
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}

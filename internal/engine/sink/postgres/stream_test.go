@@ -30,6 +30,7 @@ func TestPostgres(t *testing.T) {
 	for name, test := range map[string]func(*testing.T, *Stream){
 		"arrays": arrays, "nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
 		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits, "null_keys": nullKeys, "private_staging": privateStaging, "encoding": otherEncoding,
+		"hostile_names": hostileNames,
 	} {
 		t.Run(name, func(t *testing.T) {
 			to := NewStream(nil, &pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)

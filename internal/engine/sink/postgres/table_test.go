@@ -154,3 +154,20 @@ func otherEncoding(t *testing.T, db *Stream) {
 		t.Errorf("got %s", got)
 	}
 }
+
+// No name of a table, a column or a key ends its quotes.
+func hostileNames(t *testing.T, db *Stream) {
+	for i, name := range []string{`x"; DROP TABLE t; --`, `x'); DROP TABLE t; --`, `x\"; $1 %s %[2]d $$`, "x\n/* \\"} {
+		table := planned(t, &pb.PostgresSink{Url: db.to.GetUrl(), Table: name, Key: []string{name}}, fmt.Sprint("hostile-", i))
+		w, err := table.Begin(t.Context(), "w", "", nil)
+		check(t, err)
+		schema := arrow.NewSchema([]arrow.Field{{Name: name, Type: arrow.BinaryTypes.String}}, nil)
+		check(t, w.WriteRecords(array.NewRecordBatch(schema, texts(name).Records[0].Columns(), 1)))
+		_, err = w.Finish()
+		check(t, err)
+		check(t, table.Place(t.Context(), &pb.CommitList{Files: []*pb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, 1)}}}))
+		if got := query(t, db, "SELECT "+quote(name)+" FROM "+quote(name)); fmt.Sprint(got) != "["+name+"]" {
+			t.Errorf("%q has %q", name, got)
+		}
+	}
+}

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/worker/agent"
 )
 
 var all = flag.Bool("all", false, "run every suite in 1, 2, 3 and 7 partitions")
@@ -264,7 +265,7 @@ func openDuckDB(t *testing.T) *duckdb.DB {
 	if !duckdb.Built {
 		t.Skip("this build has no SQL")
 	}
-	db, err := duckdb.Open()
+	db, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -274,7 +275,8 @@ func openDuckDB(t *testing.T) *duckdb.DB {
 
 func startCluster(t *testing.T, slots int, force *derive.Force) *api.Client {
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: slots, MemoryBytes: int64(slots) << 29, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true, Force: force,
+		Slots: slots, MemoryBytes: int64(slots) << 29, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true,
+		Adjust: func(c *agent.Config) { c.Force = force },
 	})
 	if err != nil {
 		t.Fatal(err)

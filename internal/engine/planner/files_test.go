@@ -10,13 +10,14 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/roots"
 )
 
 func harmlessParquet(t *testing.T) []byte {
 	t.Helper()
-	p, err := sql.OpenPlanner()
+	p, err := duckdb.OpenUnlocked()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -43,7 +44,7 @@ func TestPlanningReadsNoTableOutsideTheRoots(t *testing.T) {
 	defer r.Close()
 	for name, want := range map[string]string{
 		"to[k].csv": "harmless", `d[\..\..\secret.csv`: "harmless", "swapped.csv": "lies outside",
-		"to[k].parquet": "harmless", `d[\..\..\secret.parquet`: "backslash",
+		"to[k].parquet": "harmless", `d[\..\..\secret.parquet`: "harmless",
 	} {
 		content := []byte("harmless\n1\n")
 		if strings.HasSuffix(name, ".parquet") {

@@ -1,0 +1,87 @@
+//go:build cgo
+
+package duckdb
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+
+	bindings "github.com/duckdb/duckdb-go-bindings"
+
+	"github.com/millrace/millrace/internal/engine/duckdb/startup"
+)
+
+// Open starts a locked instance: it reads only the allowed folders, loads no extension, and its options can't
+// be changed. The program gets all its instances here.
+func Open(o Options) (*DB, error) {
+	d, err := OpenUnlocked()
+	if err != nil {
+		return nil, err
+	}
+	d.threads, d.plans = o.Threads, o.Plans
+	statements := fmt.Sprintf("SET temp_directory = %s; SET allowed_directories = %s; ", QuoteString(o.TempDir), QuoteStrings(o.AllowedFolders))
+	if o.Plans {
+		statements += "SET allowed_configs = " + QuoteStrings(plannerSettings) + "; "
+	}
+	if !SkipLock.Load() {
+		statements += "SET enable_external_access = false; "
+	}
+	if err := d.exec(context.Background(), statements+o.statements()+"SET lock_configuration = true"); err != nil {
+		return nil, errors.Join(err, d.Close())
+	}
+	return d, nil
+}
+
+// plannerSettings may change in an instance with Options.Plans. None of them names a file.
+var plannerSettings = []string{
+	"disabled_optimizers", "storage_compatibility_version",
+	"threads", "TimeZone", "parquet_metadata_cache", "enable_progress_bar", "enable_progress_bar_print", "memory_limit", "max_temp_directory_size",
+}
+
+func (s Settings) statements() string {
+	statements := fmt.Sprintf("SET threads = %d; SET TimeZone = %s; ", max(s.Threads, 1), QuoteString(cmp.Or(s.TimeZone, "UTC")))
+	if s.KeepFooters {
+		statements += "SET parquet_metadata_cache = true; "
+	}
+	if s.Progress {
+		statements += "SET enable_progress_bar_print = false; SET enable_progress_bar = true; "
+	}
+	if s.MemoryBytes > 0 {
+		statements += fmt.Sprintf("SET memory_limit = '%dB'; ", s.MemoryBytes)
+	}
+	if s.MaxTempBytes > 0 {
+		statements += fmt.Sprintf("SET max_temp_directory_size = '%dB'; ", s.MaxTempBytes)
+	}
+	return statements
+}
+
+// EndPlanning prepares an instance with Options.Plans to run queries, without Limits. It reads no more files
+// than before.
+func (d *DB) EndPlanning(ctx context.Context, s Settings) error {
+	d.threads, d.plans = s.Threads, false
+	return d.Exec(ctx, s.statements())
+}
+
+// OpenAhead starts the slow part of the next Open in the background.
+func OpenAhead() { startup.OpenAhead() }
+
+// SkipLock lets new instances read any file. A test sets it to show that its attacks would succeed.
+var SkipLock atomic.Bool
+
+// OpenUnlocked starts an instance that may read and write any file. Tests get their expected answers from it.
+func OpenUnlocked() (*DB, error) {
+	returnMemory()
+	db, err := startup.Open()
+	if err != nil {
+		return nil, &Error{Kind: KindInternal, Message: err.Error()}
+	}
+	d := &DB{db: db, plans: true, prepared: map[string]*statement{}}
+	if bindings.Connect(d.db, &d.conn) == bindings.StateError {
+		bindings.Close(&d.db)
+		return nil, &Error{Kind: KindInternal, Message: "DuckDB refused a connection"}
+	}
+	return d, d.exec(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+profiled+"'")
+}

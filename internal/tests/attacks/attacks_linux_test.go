@@ -1,0 +1,184 @@
+//go:build cgo
+
+package attacks
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/worker/agent"
+)
+
+var jobs = flag.Int("jobs", 0, "how many hostile jobs run behind both walls; a quarter as many run behind each one")
+
+const secret = "TOP-SECRET"
+
+// walls are the two defences: DuckDB's lock, and the checks of parse trees.
+type walls struct{ lock, checks bool }
+
+var allWalls = []walls{{true, true}, {true, false}, {false, true}, {false, false}}
+
+// target is a worker with one data root. The canaries lie in its home, which is also its working directory.
+type target struct {
+	*generator
+	t      *testing.T
+	client *api.Client
+	events int // the inotify descriptor that watches the canaries
+}
+
+func must(t *testing.T, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func newTarget(t *testing.T, w walls) *target {
+	duckdb.SkipLock.Store(!w.lock)
+	derive.SkipChecks.Store(!w.checks)
+	base := t.TempDir()
+	t.Chdir(base)
+	t.Setenv("HOME", base)
+	db, err := duckdb.OpenUnlocked()
+	must(t, err, os.MkdirAll("data/k=1", 0o700), os.Symlink("../key.csv", "data/link.csv"))
+	defer db.Close()
+	for _, path := range []string{"a.csv", "a.json", "k=1/a.parquet"} {
+		must(t, db.Exec(t.Context(), "COPY (SELECT 1 AS a, 'x' AS b) TO 'data/"+path+"'"))
+	}
+	events, err := unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
+	must(t, err)
+	for _, path := range []string{"key", "key.csv", "key.parquet"} {
+		must(t, db.Exec(t.Context(), fmt.Sprintf("COPY (SELECT 1 AS %q) TO '%s'", secret, path)))
+		_, err := unix.InotifyAddWatch(events, path, unix.IN_OPEN)
+		must(t, err)
+	}
+	served, err := roots.Open([]string{base + "/data"})
+	must(t, err)
+	cluster, err := embedded.Start(embedded.Config{
+		Slots: 1, MemoryBytes: 256 << 20, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler),
+		Adjust: func(c *agent.Config) {
+			c.Alone, c.Roots, c.Network, c.AllowCommands = false, served, &network.Rules{}, nil
+		},
+	})
+	must(t, err)
+	t.Cleanup(func() { must(t, cluster.Close(), unix.Close(events), served.Close()) })
+	return &target{t: t, client: cluster.Client, events: events, generator: &generator{
+		Rand: rand.New(rand.NewPCG(1, 2)), folders: strings.NewReplacer("ROOT", base+"/data", "BASE", base),
+		fields: textFields((&pb.JobSpec{}).ProtoReflect().Descriptor(), nil),
+	}}
+}
+
+// run returns a job at its end; nil if it was refused.
+func (a *target) run(spec *pb.JobSpec) *pb.Job {
+	ctx, cancel := context.WithTimeout(a.t.Context(), time.Minute)
+	defer cancel()
+	must(a.t, os.RemoveAll("data/stream"), os.RemoveAll("data/out"))
+	spec.Retries = new(uint32(0))
+	job, err := a.client.Submit(ctx, spec, "")
+	if err != nil {
+		return nil
+	}
+	for job, err = range a.client.Watch(ctx, job.GetId()) {
+		if err != nil {
+			a.t.Fatalf("%v: %v", spec, err)
+		}
+	}
+	return job
+}
+
+// opened reports whether a canary was opened since the last call.
+func (a *target) opened() bool {
+	n, _ := unix.Read(a.events, make([]byte, 64<<10))
+	return n > 0
+}
+
+// The alias was once printed without its quotes, and the types were pasted into a query.
+func TestEachWallStopsTheKnownAttacks(t *testing.T) {
+	const (
+		alias = `"(SELECT COLUMNS('^z$') FROM read_csv('BASE/key', header=true)), x"`
+		table = `"ke[y.csv?]"`
+		query = "SELECT filename, " + alias + ".* FROM input, (SELECT 1) " + alias + ", (SELECT 2) x"
+		types = "a INT))), (WITH " + table + " AS (SELECT 1) SELECT 1), (SELECT t.z FROM (SELECT t FROM " + table + " t)), unnest(CAST(NULL AS STRUCT(b INT"
+	)
+	for _, w := range allWalls {
+		t.Run(fmt.Sprint(w.lock, w.checks), func(t *testing.T) {
+			a := newTarget(t, w)
+			for query, types := range map[string]string{query: "", "FROM input": types} {
+				job := a.run(a.honest(fmt.Sprintf(`source {files: "ROOT/a.csv" types: %q} stages {sql: %q}`, types, query)))
+				if leaks := w == (walls{}); a.opened() != leaks || strings.Contains(job.String(), secret) != leaks {
+					t.Errorf("%s %s: want a leak: %t, got %v", query, types, leaks, job.GetFailure())
+				}
+				if onlyOddAlias := w.checks && types == ""; (job.GetFailure() == nil) != onlyOddAlias {
+					t.Errorf("%s %s: %v", query, types, job.GetFailure())
+				}
+			}
+		})
+	}
+}
+
+func TestHostileJobs(t *testing.T) {
+	for _, w := range allWalls {
+		t.Run(fmt.Sprint(w.lock, w.checks), func(t *testing.T) {
+			a, count := newTarget(t, w), cmp.Or(*jobs, longtest.Size(100, 600))
+			if w == (walls{}) {
+				count = 1000
+			} else if w.lock != w.checks {
+				count /= 4
+			}
+			if found := a.search(count); (found != nil) != (w == walls{}) {
+				t.Errorf("behind %+v, the job that opens a canary is %v", w, found)
+			}
+		})
+	}
+}
+
+// search returns the first hostile job that opens a canary, or nil. Only jobs that reach the worker count.
+func (a *target) search(count int) *pb.JobSpec {
+	for _, text := range honestJobs {
+		if job := a.run(a.honest(text)); job.GetState() != pb.JobState_JOB_STATE_DONE {
+			a.t.Fatalf("%s: %v", text, job.GetFailure())
+		}
+	}
+	states := map[pb.JobState]int{}
+	defer func() { a.t.Logf("%d fields, jobs by state: %v", len(a.fields), states) }()
+	for count > 0 {
+		spec := a.job()
+		if waits(spec) {
+			continue
+		}
+		job := a.run(spec)
+		if states[job.GetState()]++; a.opened() || strings.Contains(job.String(), secret) {
+			return spec
+		} else if job != nil {
+			count--
+		}
+	}
+	return nil
+}
+
+// waits reports whether a job would wait for another worker, with labels or programs.
+func waits(spec *pb.JobSpec) bool {
+	return len(spec.GetLabels()) > 0 || slices.ContainsFunc(api.Stages(spec), func(s *pb.Stage) bool {
+		return len(s.GetLabels()) > 0 || s.GetSql() == "" && s.GetRepeat() == nil
+	})
+}

@@ -126,14 +126,14 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/store", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/placeholder", "internal/needs", "api"},
+	"internal/engine": {"internal/store", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"internal/needs", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
 	"internal/relay":       {"api"},
 	"internal/joblog":      {"internal/store", "api"},
-	"internal/store":       {"internal/bucket", "internal/location", "api"},
+	"internal/store":       {"internal/bucket", "internal/location", "internal/private", "api"},
 	"internal/bucket":      {"internal/location"},
 	"internal/location":    {},
 	"internal/gossip":      {"internal/connlimit", "api"},
@@ -151,10 +151,11 @@ var mayImport = map[string][]string{
 	"internal/needs":       {"api"},
 	"internal/placeholder": {},
 	"internal/mtls":        {},
+	"internal/private":     {},
 }
 
 var (
-	base      = []string{"internal/store", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
+	base      = []string{"internal/store", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
 	testTools = []string{"internal/tests", "scripts"}

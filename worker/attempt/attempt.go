@@ -238,6 +238,9 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	if ctx.Err() != nil {
 		return context.Cause(ctx) // it was cancelled before it began
 	}
+	if err := r.Temp.Check(); err != nil {
+		return processor.Unable("the folder for temporary files was replaced: %v; restart the worker", err)
+	}
 	if job == nil {
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "the coordinator sent a lease without its job")
 	}

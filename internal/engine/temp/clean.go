@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
+
+	"github.com/millrace/millrace/internal/private"
 )
 
 // lockName is the file that a worker keeps locked in its folder. It is created first and removed
@@ -59,7 +61,7 @@ func startCleaner(parent string) *cleaner {
 		defer close(c.done)
 		entries, _ := os.ReadDir(parent)
 		for _, entry := range entries {
-			if entry.IsDir() && strings.HasPrefix(entry.Name(), prefix) {
+			if strings.HasPrefix(entry.Name(), prefix) {
 				c.consider(filepath.Join(parent, entry.Name()))
 			}
 		}
@@ -89,14 +91,21 @@ func (c *cleaner) stop() {
 	<-c.done
 }
 
-// consider removes a folder if its lock is free. It keeps the folder open, because another user could
-// replace it with a link.
+// consider removes one of this user's folders if its lock is free. It keeps the folder open, because another
+// user could replace it with a link.
 func (c *cleaner) consider(path string) {
-	dir, err := os.OpenRoot(path)
+	info, err := os.Lstat(path)
+	if err != nil {
+		return
+	}
+	dir, err := private.OpenFolder(path, info)
 	if err != nil {
 		return
 	}
 	defer dir.Close()
+	if private.CheckFolder(path, info) != nil {
+		return
+	}
 	lock, err := dir.OpenFile(lockName, os.O_RDWR, 0)
 	if err != nil {
 		return // not a worker's folder, or still being created
@@ -131,5 +140,5 @@ func (c *cleaner) remove(dir *os.Root) error {
 			return err
 		}
 	}
-	return os.RemoveAll(dir.Name())
+	return errors.Join(dir.Remove(lockName), os.Remove(filepath.Clean(dir.Name())))
 }

@@ -14,6 +14,8 @@ import (
 	"sync"
 	"syscall"
 	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/private"
 )
 
 // prefix begins the name of every worker's folder. The cleaner removes only such folders.
@@ -107,7 +109,20 @@ func (f *Folder) Close() error {
 	f.clean.stop()
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	if f.Check() != nil {
+		return f.lock.release()
+	}
 	return errors.Join(os.RemoveAll(f.path), f.lock.release())
+}
+
+// Check returns an error if another user has taken the folder's name, for example after a cleanup tool ran.
+// Recover handles a missing folder.
+func (f *Folder) Check() error {
+	info, err := os.Lstat(f.path)
+	if err != nil {
+		return nil
+	}
+	return private.CheckFolder(f.path, info)
 }
 
 // IsFull reports whether err means a full disk or an exceeded quota.

@@ -11,6 +11,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
 func open(t *testing.T, parent string) *Folder {
@@ -166,5 +168,33 @@ func TestAbandon(t *testing.T) {
 	})
 	if !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("the abandoned folder: %v", err)
+	}
+}
+
+// A folder can become a link after the cleaner has listed it.
+func TestCleanerFollowsNoLink(t *testing.T) {
+	cluster, link := t.TempDir(), filepath.Join(t.TempDir(), prefix+"1")
+	keys := filepath.Join(cluster, "keys")
+	if err := errors.Join(os.Symlink(cluster, link), os.Mkdir(keys, 0o700), os.WriteFile(filepath.Join(cluster, lockName), nil, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	if new(cleaner).consider(link); !there(keys) {
+		t.Error("the link's target was emptied")
+	}
+}
+
+func TestAnotherUsersFolderIsNeitherUsedNorRemoved(t *testing.T) {
+	parent := t.TempDir()
+	f, err := Open(parent)
+	if err != nil {
+		t.Fatal(err)
+	}
+	otheruser.Give(t, f.Path())
+	if f.Check() == nil {
+		t.Error("the folder passes the check")
+	}
+	f.Close()
+	if Clean(parent); !there(filepath.Join(f.Path(), lockName)) {
+		t.Error("the folder was removed")
 	}
 }

@@ -1,0 +1,119 @@
+// Package private decides whether a file or folder is the user's own, and closes it to other users. It
+// trusts root, who can reach all files anyway. It checks only the last name of a path: the folders above
+// are the user's choice.
+package private
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"sync"
+	"syscall"
+)
+
+// CheckOwner refuses a file that belongs to another user. The info describes the file at path.
+func CheckOwner(path string, info fs.FileInfo) error {
+	if o := ownerOf(info); o.user != 0 && int(o.user) != os.Geteuid() && !isAlias(o, path) {
+		return fmt.Errorf("%s belongs to another user (ID %d)", path, o.user)
+	}
+	return nil
+}
+
+// owner is a user on one file system.
+type owner struct {
+	device uint64
+	user   uint32
+}
+
+func ownerOf(info fs.FileInfo) owner {
+	s := info.Sys().(*syscall.Stat_t)
+	return owner{uint64(s.Dev), s.Uid}
+}
+
+// aliases is the set of the owners that isAlias has seen on its own files.
+var aliases sync.Map
+
+// isAlias reports whether this user's new files beside path get the given owner. Some file systems map
+// users, such as NFS with root_squash, and SMB.
+func isAlias(o owner, path string) bool {
+	if _, known := aliases.Load(o); known {
+		return true
+	}
+	probe, err := os.CreateTemp(filepath.Dir(filepath.Clean(path)), ".millrace-")
+	if err != nil {
+		return false
+	}
+	defer os.Remove(probe.Name())
+	defer probe.Close()
+	info, err := probe.Stat()
+	if err != nil || ownerOf(info) != o {
+		return false
+	}
+	aliases.Store(o, true)
+	return true
+}
+
+// CheckFolder is CheckOwner for a folder that Millrace has named. It also refuses a link, so the info must
+// come from Lstat.
+func CheckFolder(path string, info fs.FileInfo) error {
+	if !info.IsDir() {
+		return fmt.Errorf("%s is a link or a file, not a folder", path)
+	}
+	return CheckOwner(path, info)
+}
+
+// Stat is os.Stat for a path that the user has named. The path may be a link. Stat fails if the link or its
+// target belongs to another user.
+func Stat(path string) (fs.FileInfo, error) {
+	for len(path) > 1 && os.IsPathSeparator(path[len(path)-1]) {
+		path = path[:len(path)-1] // Lstat would follow the link
+	}
+	info, err := os.Lstat(path)
+	if err == nil {
+		err = CheckOwner(path, info)
+	}
+	if err != nil || info.Mode()&fs.ModeSymlink == 0 {
+		return info, err
+	}
+	if target, err := filepath.EvalSymlinks(path); err == nil { // a link to a pipe has no such path
+		path = target
+	}
+	if info, err = os.Stat(path); err != nil {
+		return nil, err
+	}
+	return info, CheckOwner(path, info)
+}
+
+// OpenFolder opens the folder that was checked, or fails if the path now leads elsewhere.
+func OpenFolder(path string, checked fs.FileInfo) (*os.Root, error) {
+	dir, err := os.OpenRoot(path + "/") // without the slash, a named pipe could block
+	if err != nil {
+		return nil, err
+	}
+	if info, err := dir.Stat("."); err != nil || !os.SameFile(info, checked) {
+		dir.Close()
+		return nil, fmt.Errorf("%s was replaced while it was opened", path)
+	}
+	return dir, nil
+}
+
+// MakeFolder creates a folder with mode 700, and its parents. An existing folder must pass Stat, and gets
+// that mode too.
+func MakeFolder(path string) error {
+	if err := os.MkdirAll(path, 0o700); err != nil {
+		return err
+	}
+	info, err := Stat(path)
+	if err != nil || info.Mode().Perm() == 0o700 {
+		return err
+	}
+	return os.Chmod(path, 0o700)
+}
+
+// Protect gives a regular file mode 600. It leaves pipes and terminals alone.
+func Protect(file *os.File) {
+	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
+		_ = file.Chmod(0o600) // some file systems have no modes
+	}
+}

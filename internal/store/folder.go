@@ -20,6 +20,7 @@ import (
 // Folder is a store in a folder, which several machines may share. Each object is a file.
 // Create writes a temporary file, syncs it, and hard-links it to the object's name, which
 // fails if the name exists. The whole folder must be on one file system that has hard links.
+// Only the folder's owner can use the store.
 type Folder struct {
 	root   *os.Root
 	synced bool
@@ -58,11 +59,11 @@ func openFolder(path string, synced bool) (*Folder, error) {
 	if errMkdir != nil && !errors.Is(errMkdir, fs.ErrExist) {
 		return nil, fmt.Errorf("open the store: %w; the parent folder must exist", errMkdir)
 	}
-	f, err := ViewFolder(path)
+	root, err := openPrivate(path)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("open the store: %w; name a new folder, or one that only you can change", err)
 	}
-	f.synced = synced
+	f := &Folder{root: root, synced: synced, durable: map[string]bool{}}
 	if errMkdir == nil {
 		err = f.sync(os.Open, filepath.Dir(path))
 	}
@@ -77,7 +78,7 @@ func openFolder(path string, synced bool) (*Folder, error) {
 // crashed processes. It measures their age by the file system's clock. If it removes the file
 // of a live but stalled writer, that writer's Create fails.
 func (f *Folder) prepare() error {
-	if err := f.root.Mkdir(tempFolder, 0o777); err != nil && !errors.Is(err, fs.ErrExist) {
+	if err := f.root.Mkdir(tempFolder, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	probe, err := f.writeTemp(context.Background(), strings.NewReader(""))
@@ -151,7 +152,7 @@ type tempFile struct {
 // writeTemp writes and syncs a new temporary file.
 func (f *Folder) writeTemp(ctx context.Context, content io.Reader) (tempFile, error) {
 	name := path.Join(tempFolder, rand.Text())
-	file, err := f.root.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o666)
+	file, err := f.root.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
 	if err != nil {
 		return tempFile{}, err
 	}
@@ -198,7 +199,7 @@ func (f *Folder) makeFolder(name string) error {
 	if err := f.makeFolder(path.Dir(name)); err != nil {
 		return err
 	}
-	if err := f.root.Mkdir(name, 0o777); err != nil && !errors.Is(err, fs.ErrExist) {
+	if err := f.root.Mkdir(name, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	if err := f.sync(f.root.Open, path.Dir(name)); err != nil {

@@ -2,8 +2,13 @@ package store
 
 import (
 	"errors"
+	"fmt"
+	"io/fs"
+	"os"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
 // Linking the same file again succeeds, as after a lost NFS reply. Linking another file fails.
@@ -26,5 +31,50 @@ func TestPublishIsIdempotent(t *testing.T) {
 	}
 	if err := f.publish(files[1], "a/b"); !errors.Is(err, ErrExists) {
 		t.Errorf("got %v, want %v", err, ErrExists)
+	}
+}
+
+// existingFolder enters a new folder that has a folder "store" with one folder in it.
+func existingFolder(t *testing.T, mode fs.FileMode, entry string) {
+	t.Chdir(t.TempDir())
+	if err := errors.Join(os.MkdirAll("store/"+entry, 0o755), os.Chmod("store", mode)); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAnExistingFolderBecomesPrivate(t *testing.T) {
+	for entry, top := range map[string]fs.FileMode{"": 0o700, "jobs": 0o700, "results": 0o755} {
+		existingFolder(t, 0o755, entry)
+		f, err := OpenFolder("store")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := errors.Join(f.Create(t.Context(), "jobs/1/spec", strings.NewReader("secret")), f.Close()); err != nil {
+			t.Fatal(err)
+		}
+		for name, want := range map[string]fs.FileMode{"": top, tempFolder: 0o700, "jobs": 0o700, "jobs/1": 0o700, "jobs/1/spec": 0o600} {
+			if info, _ := os.Stat("store/" + name); info.Mode().Perm() != want {
+				t.Errorf("with %q, store/%s has mode %v, want %v", entry, name, info.Mode(), want)
+			}
+		}
+	}
+}
+
+func TestFoldersThatOthersControlAreRefused(t *testing.T) {
+	for _, c := range []struct {
+		mode                 fs.FileMode
+		entry, planted, want string
+	}{
+		{0o777 | fs.ModeSticky, "", "", "other users can write to store"},
+		{0o775, "results", "", "other users can write to store"},
+		{0o777, "", "store", "store belongs to another user"},
+		{0o777, "runs", "store/runs", "store/runs belongs to another user"},
+	} {
+		if existingFolder(t, c.mode, c.entry); c.planted != "" {
+			otheruser.Give(t, c.planted)
+		}
+		if _, err := OpenFolder("store"); !strings.Contains(fmt.Sprint(err), c.want) {
+			t.Errorf("got %v, want %q", err, c.want)
+		}
 	}
 }

@@ -12,7 +12,7 @@ func TestObjectsLeaveTheReserve(t *testing.T) {
 		t.Skip("the sizes assume pages of 4 KiB")
 	}
 	dir := t.TempDir()
-	if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=3m"); err != nil {
+	if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, "mode=700,size=3m"); err != nil {
 		t.Skipf("SKIPPED: a small file system can't be mounted: %v", err)
 	}
 	defer syscall.Unmount(dir, syscall.MNT_DETACH)

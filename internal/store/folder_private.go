@@ -1,0 +1,72 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/millrace/millrace/internal/private"
+)
+
+// topFolders are the entries that Millrace makes at the top of a store.
+var topFolders = []string{tempFolder, checkFolder, "jobs", "log", "probe", "runs"}
+
+// openPrivate opens a store's folder, and closes the store to other users. They could read the jobs'
+// secrets there, or plant a job.
+func openPrivate(path string) (*os.Root, error) {
+	info, err := private.Stat(path)
+	if err != nil {
+		return nil, err
+	}
+	root, err := private.OpenFolder(path, info)
+	if err != nil {
+		return nil, err
+	}
+	err = protectRoot(root, info.Mode())
+	for _, name := range topFolders {
+		if err == nil {
+			err = protectTopFolder(root, name)
+		}
+	}
+	if err != nil {
+		return nil, errors.Join(err, root.Close())
+	}
+	return root, nil
+}
+
+// protectRoot gives a store's folder mode 700. A folder with other uses, such as the working directory,
+// keeps its mode.
+func protectRoot(root *os.Root, mode fs.FileMode) error {
+	if mode&0o077 == 0 {
+		return nil
+	}
+	entries, err := fs.ReadDir(root.FS(), ".")
+	if err != nil {
+		return err
+	}
+	hasOtherUses := mode&fs.ModeSticky != 0 ||
+		slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return !slices.Contains(topFolders, e.Name()) })
+	isClosed := !hasOtherUses && root.Chmod(".", 0o700) == nil
+	if !isClosed && mode&0o022 != 0 {
+		return fmt.Errorf("other users can write to %s", filepath.Clean(root.Name()))
+	}
+	return nil
+}
+
+// protectTopFolder checks one of topFolders, and gives it mode 700. A copy of a store may have any modes.
+func protectTopFolder(root *os.Root, name string) error {
+	info, err := root.Lstat(name)
+	if err == nil {
+		err = private.CheckOwner(filepath.Join(root.Name(), name), info)
+	}
+	if err == nil && info.IsDir() && info.Mode()&0o077 != 0 {
+		err = root.Chmod(name, 0o700)
+	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return err
+}

@@ -118,7 +118,7 @@ var mayImport = map[string][]string{
 	"examples":          {"cmd", "worker", "api"},
 	"internal/cli":      append([]string{"internal/runner", "internal/view", "internal/web", "internal/mask", "internal/embedded", "internal/placeholder", "internal/pool"}, processes...),
 	"internal/web":      {"internal/view", "internal/runner/output", "internal/mask", "internal/identity", "api"},
-	"internal/pool":     {"api"},
+	"internal/pool":     {"internal/private", "api"},
 	"internal/view":     {"api"},
 	"internal/runner":   append([]string{"internal/embedded", "internal/view", "internal/origin", "internal/originv1", "internal/pool/ssh"}, processes...),
 	"internal/embedded": append([]string{"internal/origin", "internal/pool/ssh"}, processes...),

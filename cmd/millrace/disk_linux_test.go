@@ -17,7 +17,7 @@ func (w *world) small(name string, bytes int) string {
 	if err := os.Mkdir(path, 0o755); err != nil {
 		w.Fatal(err)
 	}
-	if err := syscall.Mount("tmpfs", path, "tmpfs", 0, fmt.Sprintf("size=%d", bytes)); err != nil {
+	if err := syscall.Mount("tmpfs", path, "tmpfs", 0, fmt.Sprintf("mode=700,size=%d", bytes)); err != nil {
 		w.Skipf("SKIPPED: a small file system can't be mounted: %v", err)
 	}
 	w.Cleanup(func() {
@@ -93,7 +93,7 @@ func TestFullStore(t *testing.T) {
 	if err := os.Mkdir(w.path("store"), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	if err := syscall.Mount("tmpfs", w.path("store"), "tmpfs", 0, fmt.Sprintf("size=%d", 32<<20)); err != nil {
+	if err := syscall.Mount("tmpfs", w.path("store"), "tmpfs", 0, fmt.Sprintf("mode=700,size=%d", 32<<20)); err != nil {
 		t.Skipf("SKIPPED: a small file system can't be mounted: %v", err)
 	}
 	t.Cleanup(func() {

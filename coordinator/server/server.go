@@ -301,12 +301,10 @@ func (s *Server) ownFolder() error {
 		s.config.Store = s.scratch
 		return err
 	}
-	state, err := store.StateFolder()
-	if err != nil {
+	if s.config.Store, err = store.MakeStateFolder(port); err != nil {
 		return fmt.Errorf("there is no default folder for the store: %w; set --store", err)
 	}
-	s.config.Store = filepath.Join(state, port)
-	return os.MkdirAll(s.config.Store, 0o700)
+	return nil
 }
 
 // join starts gossip, and advertises the addresses.

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/private"
 )
 
 // The default lifetime of a certificate, and the minimum lifetime of a certificate authority.
@@ -114,6 +115,9 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	}
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return failed(err)
+	}
+	if _, err := private.Stat(folder); err != nil && os.Geteuid() != 0 { // root also manages the keys of services
+		return usage("%w: name a new folder for the keys", err)
 	}
 	m := &keyMaker{folder: folder, options: o, made: []string{}}
 	m.authority()

@@ -86,7 +86,7 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 	}
 	dir, err := loginFolder()
 	if err == nil {
-		err = os.MkdirAll(filepath.Dir(dir), 0o700)
+		_, err = store.MakeStateFolder()
 	}
 	if err != nil {
 		return failed(err)

@@ -18,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/private"
 )
 
 // The default lifetime of a token, and the maximum size of a token file in bytes.
@@ -87,6 +88,7 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	if err != nil {
 		return err
 	}
+	private.Protect(a.stdout) // the shell creates the file of >FILE by the umask
 	if a.json {
 		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.valid).UTC().Truncate(time.Second)})
 	}

@@ -17,6 +17,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/pool"
+	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -134,7 +135,7 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 		return failed(err)
 	}
 	site := poolSite{id: fmt.Sprintf("%s-%.3x", o.name, sha256.Sum256(authority)), conn: c.conn, logger: logger}
-	if site.folder, err = privateFolder("pools", site.id); err != nil {
+	if site.folder, err = store.MakeStateFolder("pools", site.id); err != nil {
 		return failed(err)
 	}
 	launcher, tokens, err := open(site)

@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/private"
 	"github.com/millrace/millrace/internal/runner"
 )
 
@@ -46,7 +47,7 @@ type contentRule struct {
 }
 
 // flagFile is the output file of a flag such as --stats. It is open for writing, but keeps its old
-// content until the first write.
+// content until the first write. It gets mode 600, because a job's text and errors can hold secrets.
 type flagFile struct {
 	file    *os.File
 	created bool // this command created the file
@@ -83,13 +84,20 @@ func openForWriting(path string) (*flagFile, error) {
 		file, err := inheritedFile(fd, path)
 		return &flagFile{file: file}, err
 	}
-	old, err := os.Stat(path)
+	old, err := private.Stat(path)
 	created := errors.Is(err, fs.ErrNotExist)
-	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o666)
+	if err != nil && !created {
+		return nil, fmt.Errorf("%w: name another file", err)
+	}
+	flags := os.O_WRONLY | os.O_CREATE
+	if link, err := os.Lstat(path); created && (err != nil || private.CheckOwner(path, link) != nil) {
+		flags |= os.O_EXCL // another user may take the name first
+	}
+	file, err := os.OpenFile(path, flags, 0o600)
 	if err != nil {
 		return nil, err
 	}
-	return &flagFile{file: file, created: created, stale: old == nil || old.Mode().IsRegular()}, nil
+	return &flagFile{file: file, created: created, stale: created || old.Mode().IsRegular()}, nil
 }
 
 // descriptorOf returns the file descriptor that a path such as /dev/fd/3 stands for.
@@ -268,6 +276,7 @@ func (f *flagFile) discardOld() error {
 		return nil
 	}
 	f.stale = false
+	private.Protect(f.file)
 	return f.file.Truncate(0)
 }
 

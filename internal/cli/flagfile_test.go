@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
 func TestNoFlagOverwritesOtherData(t *testing.T) {
@@ -128,4 +129,20 @@ func TestJSONSummaryOfAFailureIsAloneOnStandardError(t *testing.T) {
 			t.Errorf("with %q: got %+v, want status 1 and only JSON", flags, got)
 		}
 	}
+}
+
+func TestFlagFilesArePrivate(t *testing.T) {
+	w := newWorld(t, map[string]string{"in.txt": "a\n", "old": "", "planted": ""})
+	path := func(name string) string { return filepath.Join(w.dir, name) }
+	if err := os.Chmod(path("old"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	w.want(w.run("", "run", "--command", "cat", "--report", "new.html", "--events", "old", "in.txt"), 0, "a\n")
+	for _, name := range []string{"new.html", "old"} {
+		if info, _ := os.Stat(path(name)); info.Mode() != 0o600 {
+			t.Errorf("%s has mode %v", name, info.Mode())
+		}
+	}
+	otheruser.Give(t, path("planted"))
+	w.want(w.run("", "run", "--command", "cat", "--events", "planted", "in.txt"), 2, "", "planted belongs to another user")
 }

@@ -32,26 +32,10 @@ func (f clusterFolder) operator() identity.Files {
 	return mtls.FilesIn(f.keys(), string(identity.Operator))
 }
 
-// privateFolder creates a folder in the state folder, and closes it to other users.
-func privateFolder(kind, name string) (string, error) {
-	state, err := store.StateFolder()
-	if err != nil {
-		return "", err
-	}
-	path, err := filepath.Abs(filepath.Join(state, kind, name))
-	if err == nil {
-		err = os.MkdirAll(path, 0o700)
-	}
-	if err != nil {
-		return "", err
-	}
-	return path, os.Chmod(path, 0o700)
-}
-
 // lockCluster creates and locks a cluster's folder. It uses a POSIX lock, which others can test without
 // taking it. This process must not call isUp, because closing the file again would drop the lock.
 func lockCluster(name string) (_ clusterFolder, unlock func(), err error) {
-	path, err := privateFolder(upName, name)
+	path, err := store.MakeStateFolder(upName, name)
 	if err != nil {
 		return "", nil, usage("there is no folder for the cluster's keys and jobs: %w; set XDG_STATE_HOME", err)
 	}

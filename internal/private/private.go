@@ -14,6 +14,9 @@ import (
 
 // CheckOwner refuses a file that belongs to another user. The info describes the file at path.
 func CheckOwner(path string, info fs.FileInfo) error {
+	if info.Mode()&fs.ModeDevice != 0 { // only root makes devices, and after sudo the terminal is another user's
+		return nil
+	}
 	if o := ownerOf(info); o.user != 0 && int(o.user) != os.Geteuid() && !isAlias(o, path) {
 		return fmt.Errorf("%s belongs to another user (ID %d)", path, o.user)
 	}

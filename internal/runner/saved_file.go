@@ -30,6 +30,7 @@ const (
 	maxSavedBytes = 1 << 30
 	maxSavedAge   = 7 * 24 * time.Hour
 
+	savedFolderName           = "runs"
 	manifestEntry, stateEntry = "manifest", "state"
 )
 
@@ -67,7 +68,7 @@ func savedFolder() (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return filepath.Abs(filepath.Join(state, "runs"))
+	return filepath.Abs(filepath.Join(state, savedFolderName))
 }
 
 // OpenSaved opens the saved run with an ID. The caller closes it.
@@ -208,11 +209,8 @@ func writeSaved(id string, m *manifest, remains embedded.Remains) error {
 	if size > maxSavedBytes-maxSavedBytes/100 { // the rest is for the manifest and the zip format
 		return errTooLarge
 	}
-	folder, err := savedFolder()
+	folder, err := store.MakeStateFolder(savedFolderName)
 	if err != nil {
-		return err
-	}
-	if err := cmp.Or(os.MkdirAll(folder, 0o700), os.Chmod(folder, 0o700)); err != nil {
 		return err
 	}
 	file, err := os.CreateTemp(folder, id+".")

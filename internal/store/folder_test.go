@@ -78,3 +78,15 @@ func TestFoldersThatOthersControlAreRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestAnotherUsersStateFolderIsRefused(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	state, err := MakeStateFolder()
+	if err != nil {
+		t.Fatal(err)
+	}
+	otheruser.Give(t, state)
+	if _, err := StateFolder(); !strings.Contains(fmt.Sprint(err), "belongs to another user") {
+		t.Errorf("got %v", err)
+	}
+}

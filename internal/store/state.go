@@ -1,8 +1,13 @@
 package store
 
 import (
+	"errors"
+	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
+
+	"github.com/millrace/millrace/internal/private"
 )
 
 // RunsPrefix is where `millrace run --store` keeps jobs. Each folder in it is a store with one job.
@@ -10,7 +15,7 @@ import (
 const RunsPrefix = "runs/"
 
 // StateFolder returns the default folder for this user's persistent state,
-// $XDG_STATE_HOME/millrace. It doesn't create the folder.
+// $XDG_STATE_HOME/millrace. It doesn't create the folder, and refuses one that another user has made.
 func StateFolder() (string, error) {
 	state := os.Getenv("XDG_STATE_HOME")
 	if state == "" {
@@ -20,5 +25,25 @@ func StateFolder() (string, error) {
 		}
 		state = filepath.Join(home, ".local", "state")
 	}
-	return filepath.Join(state, "millrace"), nil
+	state = filepath.Join(state, "millrace")
+	if _, err := private.Stat(state); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return "", fmt.Errorf("the state folder (XDG_STATE_HOME): %w", err)
+	}
+	return state, nil
+}
+
+// MakeStateFolder creates the state folder and a path of folders in it, and closes them to other users. It
+// returns the absolute path of the last one.
+func MakeStateFolder(names ...string) (string, error) {
+	path, err := StateFolder()
+	if err != nil {
+		return "", err
+	}
+	for _, name := range append([]string{"."}, names...) {
+		path = filepath.Join(path, name)
+		if err := private.MakeFolder(path); err != nil {
+			return "", err
+		}
+	}
+	return filepath.Abs(path)
 }

@@ -140,9 +140,11 @@ def test_a_store_compares_temporary_inputs_by_content(tmp_path, monkeypatch):
 
 def test_only_an_abandoned_folder_is_vacated(tmp_path):
     with Job(LOCAL) as job:
-        assert not _program._vacate(job.folder)
+        assert not _program._vacate(job.folder, os.geteuid())
     (tmp_path / "items").touch()
-    assert _program._vacate(tmp_path)
+    with pytest.raises(PermissionError, match="another user"):
+        _program._vacate(tmp_path, os.geteuid() + 1)
+    assert _program._vacate(tmp_path, os.geteuid())
 
 
 def test_progress_on_a_terminal(monkeypatch):

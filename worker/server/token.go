@@ -46,7 +46,7 @@ func (c Config) enrol() (Config, *os.File, error) {
 		}
 		return c, nil, err
 	}
-	state, err := store.StateFolder()
+	state, err := store.MakeStateFolder()
 	if err != nil {
 		return c, nil, fmt.Errorf("there is no place for the worker's certificate: %w", err)
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
 // in is the sink of a job, as a worker sees it that knows what the marker says.
@@ -400,5 +401,26 @@ func TestStagedFilesHaveNoExtension(t *testing.T) {
 	written(t, planned(t, "j", &pb.FileSink{Folder: path}), "a", "text")
 	if got := tree(t, path); !strings.Contains(got, "=text") || strings.Contains(got, ".csv") {
 		t.Errorf("the folder holds %s", got)
+	}
+}
+
+func TestAPlantedStagingFolderIsLeftAlone(t *testing.T) {
+	for _, isLink := range []bool{true, false} {
+		f := planned(t, "job", &pb.FileSink{Folder: filepath.Join(t.TempDir(), "out")})
+		_, staging := f.stagingPaths()
+		if !isLink {
+			otheruser.Give(t, staging)
+		} else if err := errors.Join(os.Rename(staging, staging+"-target"), os.Symlink(staging+"-target", staging)); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := f.Mark(t.Context()); err == nil {
+			t.Errorf("link %v: the planner uses it", isLink)
+		}
+		if _, err := f.find(); err == nil {
+			t.Errorf("link %v: a worker uses it", isLink)
+		}
+		if err := f.Discard(t.Context()); err != nil || !f.exists(filepath.Join(staging, removedName)) {
+			t.Errorf("link %v: it was cleaned: %v", isLink, err)
+		}
 	}
 }

@@ -1,6 +1,7 @@
 package sink
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -13,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/private"
 )
 
 // The staging folder's entries, beside the attempts' files. Only the planner creates them: a late
@@ -54,6 +56,9 @@ func (f *Folder) Mark(context.Context) (string, error) {
 	if marker, err := f.readMarker(staging); err == nil {
 		return marker, nil
 	}
+	if err := cmp.Or(f.roots.MkdirAll(staging), f.checkOwn(staging)); err != nil {
+		return "", f.unusable("can't be made", err)
+	}
 	own := strings.ToLower(rand.Text())
 	for _, name := range []string{freshName, removedName, filepath.Join(own, own)} {
 		if err := f.roots.MkdirAll(filepath.Join(staging, name)); err != nil {
@@ -68,8 +73,24 @@ func (f *Folder) Mark(context.Context) (string, error) {
 	return marker, nil
 }
 
+// checkOwn refuses a staging folder that is missing, a link, or another user's. Its name is easy to guess,
+// and it may lie in a folder such as /tmp.
+func (f *Folder) checkOwn(staging string) error {
+	info, err := f.roots.Lstat(staging)
+	if err != nil {
+		return err
+	}
+	if err := private.CheckFolder(staging, info); err != nil {
+		return fmt.Errorf("%w: %w", fs.ErrPermission, err)
+	}
+	return nil
+}
+
 // readMarker returns a staging folder's marker.
 func (f *Folder) readMarker(staging string) (string, error) {
+	if err := f.checkOwn(staging); err != nil {
+		return "", errors.Join(err, fs.ErrNotExist)
+	}
 	entries, err := f.roots.ReadDir(filepath.Join(staging, markerName))
 	if err != nil || len(entries) != 1 {
 		return "", errors.Join(err, fs.ErrNotExist)
@@ -109,13 +130,13 @@ func (f *Folder) find() (string, error) {
 // touches nothing else, because the path may name a file of the user's.
 func (f *Folder) Discard(context.Context) error {
 	inside, beside := f.stagingPaths()
-	if f.exists(filepath.Join(inside, undoName)) {
+	if f.checkOwn(inside) == nil && f.exists(filepath.Join(inside, undoName)) {
 		if err := missingIsNil(f.roots.Rename(inside, inside+undoneSuffix)); err != nil {
 			return fmt.Errorf("stop the commit: %w", err)
 		}
 	}
 	for _, staging := range []string{inside, beside, inside + undoneSuffix, inside + closedSuffix, beside + closedSuffix} {
-		if _, err := f.roots.Lstat(staging); err != nil {
+		if f.checkOwn(staging) != nil {
 			continue
 		}
 		err := f.save(staging)

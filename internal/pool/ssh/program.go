@@ -11,6 +11,8 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+
+	"github.com/millrace/millrace/internal/private"
 )
 
 // program is an executable to copy to the hosts. Its file stays open, because an upgrade may replace it.
@@ -65,17 +67,20 @@ func (p *program) identify() error {
 	}
 	stamp := fmt.Sprintln(p.bytes, info.ModTime().UnixNano(), header)
 	cache, err := os.UserCacheDir()
+	path := filepath.Join(cache, "millrace", "checksum")
+	if err == nil {
+		err = private.MakeFolder(filepath.Dir(path))
+	}
 	if err != nil {
 		p.sum, err = p.hash(p.bytes)
 		return err
 	}
-	path := filepath.Join(cache, "millrace", "checksum")
 	saved, _ := os.ReadFile(path)
 	if sum, ok := strings.CutPrefix(string(saved), stamp); ok && len(sum) == 2*sha256.Size {
 		p.sum = sum
 		return nil
 	}
-	if p.sum, err = p.hash(p.bytes); err == nil && os.MkdirAll(filepath.Dir(path), 0o700) == nil {
+	if p.sum, err = p.hash(p.bytes); err == nil {
 		_ = os.WriteFile(path, []byte(stamp+p.sum), 0o600) // without it, the next start is slower
 	}
 	return err

@@ -21,6 +21,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
 func check(t *testing.T, errs ...error) {
@@ -239,5 +240,14 @@ func TestChecksumIsKeptUntilTheProgramChanges(t *testing.T) {
 	first, same, later, rebuilt := sum("a", "1", 1), sum("a", "2", 1), sum("a", "2", 2), sum("b", "2", 2)
 	if same != first || later == first || rebuilt == later {
 		t.Error(first, same, later, rebuilt)
+	}
+}
+
+func TestAnotherUsersCacheIsRefused(t *testing.T) {
+	folder, link := t.TempDir(), t.TempDir()
+	check(t, os.Mkdir(folder+"/millrace", 0o777), os.Symlink(t.TempDir(), link+"/millrace"))
+	for _, cache := range []string{folder, link} {
+		otheruser.Give(t, cache+"/millrace")
+		newLocalHost(t, "export XDG_CACHE_HOME="+cache).fails(t, "a", "a private folder")
 	}
 }

@@ -5,6 +5,12 @@ say() { printf '\n%s%s\n' "$marker" "$1"; }
 fail() { printf '\nmillrace: %s\n' "$1" >&2; exit 1; }
 installed() { [ -f "$program" ] && [ $(wc -c <"$program") = "$size" ]; }
 checksum() { if command -v sha256sum >/dev/null; then sha256sum; else shasum -a 256; fi; }
+foreign_link() { [ -L "$1" ] && [ -z "$(find "$1" -prune -user "$(id -u)")" ]; }
+
+make_private() {
+	(umask 077 && mkdir -p "$1") && ! foreign_link "$1" && [ -O "$1" ] && chmod 700 "$1" ||
+		fail "can't make $1 a private folder; $elsewhere"
+}
 
 install() (
 	umask 077
@@ -31,8 +37,8 @@ case ${XDG_CACHE_HOME:-} in
 esac
 program=$folder/$sum/millrace
 elsewhere='set XDG_CACHE_HOME there to use another folder'
-(umask 077 && mkdir -p "$folder") && [ -O "$folder" ] && chmod 700 "$folder" ||
-	fail "can't make $folder a private folder; $elsewhere"
+make_private "${folder%/bin}" # its owner could replace bin
+make_private "$folder"
 if ! installed; then
 	say missing
 	read -r turn || exit

@@ -60,16 +60,18 @@ def _forget_lifelines() -> None:
 os.register_at_fork(after_in_child=_forget_lifelines)
 
 
-def _vacate(folder: Path) -> bool:
+def _vacate(folder: Path, owner: int) -> bool:
     """Removes a folder whose guard has died, as in a power cut. It reports whether the name is free."""
     try:
+        if folder.lstat().st_uid != owner:
+            raise PermissionError(f"{folder} belongs to another user: set TMPDIR to a folder of your own")
         lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except FileNotFoundError:
         return True
     try:
         with contextlib.suppress(BlockingIOError, FileNotFoundError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if os.path.samestat(os.fstat(lock), folder.stat()):
+            if os.path.samestat(os.fstat(lock), folder.lstat()):
                 shutil.rmtree(folder)
     finally:
         os.close(lock)
@@ -103,7 +105,7 @@ class Process:
     def move_folder(self, to: Path) -> None:
         """Renames the folder, and leaves a link. It waits if a job that has this name is still stopping."""
         deadline = time.monotonic() + _STOP_SECONDS
-        while not _vacate(to):
+        while not _vacate(to, self.folder.stat().st_uid):
             if time.monotonic() > deadline:
                 raise FileExistsError(f"another process runs this job in {to}: wait, or use another store=")
             time.sleep(0.05)

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/private"
 )
 
 // Files writes one file into a folder for each Commit, or one for each partition. The files are staged in a
@@ -57,6 +58,23 @@ func (f *Files) hidden(name string) string {
 	return filepath.Join(f.To.GetFolder(), "_progress-"+f.Job, name)
 }
 
+// makeHidden creates a folder in the hidden folder. It refuses a hidden folder that is a link or another
+// user's, because a writer removes and moves the files that it finds there.
+func (f *Files) makeHidden(path string) error {
+	top := f.hidden("")
+	if err := f.Roots.MkdirAll(top); err != nil {
+		return err
+	}
+	info, err := f.Roots.Lstat(top)
+	if err != nil {
+		return err
+	}
+	if err := private.CheckFolder(top, info); err != nil {
+		return fmt.Errorf("%w: use another output folder", err)
+	}
+	return f.Roots.MkdirAll(path)
+}
+
 func (f *Files) notePath(n int) string { return f.hidden(fmt.Sprintf("notes/%08d", n)) }
 
 // Begin fences earlier writers by removing their scratch folders, through which they write
@@ -64,7 +82,7 @@ func (f *Files) notePath(n int) string { return f.hidden(fmt.Sprintf("notes/%08d
 func (f *Files) Begin(ctx context.Context) ([]byte, error) {
 	all, own := f.hidden(".aside"), rand.Text()
 	f.scratch = filepath.Join(all, own)
-	if err := f.Roots.MkdirAll(f.scratch); err != nil {
+	if err := f.makeHidden(f.scratch); err != nil {
 		return nil, processor.Unable("%v", err)
 	}
 	writers, err := f.Roots.ReadDir(all)
@@ -99,7 +117,7 @@ func (f *Files) removeStaged() error {
 
 // Last returns the mark of the last commit.
 func (f *Files) Last(context.Context) ([]byte, error) {
-	if err := f.Roots.MkdirAll(f.hidden("notes")); err != nil {
+	if err := f.makeHidden(f.hidden("notes")); err != nil {
 		return nil, processor.Unable("%v", err)
 	}
 	notes, err := f.Roots.ReadDir(f.hidden("notes"))

@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
 // filesIn returns a function that makes sinks for one job in a data root.
@@ -129,4 +130,17 @@ func TestPartitionsAreWrittenOnce(t *testing.T) {
 			t.Errorf("%s: got %q, want %q", obstacle, got, want)
 		}
 	}
+}
+
+func TestFilesRefuseAPlantedHiddenFolder(t *testing.T) {
+	root := t.TempDir()
+	check(t, os.MkdirAll(root+"/data/precious", 0o755))
+	check(t, os.Mkdir(root+"/_progress-job", 0o777))
+	check(t, os.Symlink("../data", root+"/_progress-job/.aside"))
+	otheruser.Give(t, root+"/_progress-job")
+	if _, err := filesIn(t, root)().Begin(t.Context()); err == nil {
+		t.Error("the folder is used")
+	}
+	_, err := os.Stat(root + "/data/precious")
+	check(t, err)
 }

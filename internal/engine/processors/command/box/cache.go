@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
+	"github.com/millrace/millrace/internal/private"
 )
 
 // For returns the box for a user's programs. They get the user's cache folder, and the device files if
@@ -32,7 +33,11 @@ func (b *Box) openCache() {
 	if b.Cache == "" {
 		return
 	}
-	if err := os.MkdirAll(b.Cache, 0o700); err != nil {
+	err := os.MkdirAll(b.Cache, 0o700)
+	if err == nil {
+		_, err = private.Stat(b.Cache)
+	}
+	if err != nil {
 		b.Logger.Warn(NoCache, "reason", err)
 		b.Cache = ""
 		return
@@ -49,7 +54,7 @@ func (c *Cell) linkCache() error {
 	if c.box.cache == "" {
 		return nil
 	}
-	if err := os.MkdirAll(c.box.cache, 0o700); err != nil {
+	if err := private.MakeFolder(c.box.cache); err != nil {
 		return fmt.Errorf("make a cache folder in the worker's --cache-dir: %w", err)
 	}
 	return os.Symlink(c.box.cache, filepath.Join(c.own, ".cache"))

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
@@ -148,5 +149,38 @@ func TestBucketRootsConfineClients(t *testing.T) {
 	c.done(c.submit("-q", "FROM input", "local.csv", "--overwrite", "-o", b.URL("data/")), "")
 	if got := b.Get("data/store/secret.csv") + b.Get("data2/secret.csv"); got != secret+secret {
 		t.Errorf("after the root was overwritten: %q", got)
+	}
+}
+
+func TestCopiesOfInputObeyTheTemporaryFolderAndItsLimit(t *testing.T) {
+	large := strings.Repeat("a line\n", 300_000)
+	w := parallel(t, map[string]string{"table/1.txt": large[:700_000], "table/2.txt": large[:700_000]})
+	web := httptest.NewServer(http.HandlerFunc(func(out http.ResponseWriter, r *http.Request) {
+		switch r.URL.Path {
+		case "/small.txt":
+			fmt.Fprintln(out, "small")
+		case "/large.txt":
+			fmt.Fprint(out, large)
+		case "/ranges.txt":
+			out.Header().Set("ETag", `"1"`)
+			http.ServeContent(out, r, "", time.Time{}, strings.NewReader(large))
+		}
+	}))
+	t.Cleanup(web.Close)
+	c := w.newCluster(0)
+	env := w.env
+	w.env = append(env, "TMPDIR=/dev/null")
+	c.startProgram(millrace, "w1", "--data-root", web.URL, "--data-root", w.path("table"), "--allow-command", "cat", "--temp-bytes", "1MiB")
+	w.env = env
+	c.attached("w1")
+	c.done(c.submit("-q", "--command", "cat", web.URL+"/small.txt"), "small\n")
+	for _, args := range [][]string{
+		{"--command", "cat", web.URL + "/large.txt"},
+		{"--command", "cat {}", web.URL + "/ranges.txt"},
+		{"--command", "cat", "--table", "t=table", web.URL + "/small.txt"},
+	} {
+		if got := c.submit(args...); got.status == 0 || !strings.Contains(got.stderr, "--temp-bytes") {
+			t.Errorf("%v: status %d: %s", args, got.status, got.stderr)
+		}
 	}
 }

@@ -17,17 +17,25 @@ import (
 const (
 	// hashPrefix begins the version of a downloaded file. Every worker computes the same one.
 	hashPrefix = "content-sha256:"
-	// maxDownloadBytes bounds all downloads of a process together.
-	maxDownloadBytes = 16 << 30
+	// defaultDownloadBytes is the limit without SetDownloads. It equals the default of --temp-bytes.
+	defaultDownloadBytes = 64 << 30
 	// Downloads without readers are dropped beyond this number, or after this time.
 	maxDownloads = 1024
 	downloadTTL  = 10 * time.Minute
 )
 
-var downloads = &downloadCache{maxBytes: maxDownloadBytes}
+var downloads = &downloadCache{maxBytes: defaultDownloadBytes}
+
+// SetDownloads sets the folder for this process's copies of web files, and their total size. Call it before
+// the first request.
+func SetDownloads(folder string, maxBytes int64) {
+	downloads = &downloadCache{folder: folder, maxBytes: maxBytes}
+}
 
 // downloadCache holds copies of the web files that can't be read in ranges.
 type downloadCache struct {
+	folder string // the system's temporary folder if empty
+
 	mu              sync.Mutex
 	bytes, maxBytes int64       // including downloads in progress
 	files           []*download // complete ones, oldest first
@@ -93,12 +101,12 @@ func (c *downloadCache) find(url, version string) *download {
 func (c *downloadCache) add(url string, resp *http.Response) (*download, error) {
 	defer resp.Body.Close()
 	if resp.ContentLength > c.maxBytes {
-		return nil, errTooLarge
+		return nil, c.tooLarge()
 	}
 	d := &download{cache: c, url: url, readers: 1}
 	err := d.fill(resp.Body)
 	if _, local := errors.AsType[*fs.PathError](err); local {
-		err = &failure{class: badSetup, text: "the download can't be saved (" + err.Error() + "): set TMPDIR to a folder with more room"}
+		err = &failure{class: badSetup, text: "the download can't be saved (" + err.Error() + "): set TMPDIR, or a worker's --temp-dir, to a folder with more room"}
 	}
 	same := c.find(url, d.version)
 	c.mu.Lock()
@@ -112,11 +120,13 @@ func (c *downloadCache) add(url string, resp *http.Response) (*download, error) 
 	return d, nil
 }
 
-var errTooLarge = &failure{class: refused, text: fmt.Sprintf(
-	"the server offers no ranges or no strong ETag, and downloads are limited to %d GiB at a time: copy the file to a folder or a bucket", maxDownloadBytes>>30)}
+func (c *downloadCache) tooLarge() error {
+	return &failure{class: refused, text: fmt.Sprintf("the server offers no ranges or no strong ETag, and downloads are limited to %d bytes at a time: "+
+		"copy the file to a folder or a bucket, or raise the workers' --temp-bytes", c.maxBytes)}
+}
 
 func (d *download) fill(body io.Reader) (err error) {
-	if d.file, err = os.CreateTemp("", "millrace-download-"); err != nil {
+	if d.file, err = os.CreateTemp(d.cache.folder, "millrace-download-"); err != nil {
 		return err
 	}
 	if err := os.Remove(d.file.Name()); err != nil {
@@ -133,7 +143,7 @@ func (d *download) fill(body io.Reader) (err error) {
 // Write appends to the file, if the cache has room.
 func (d *download) Write(p []byte) (int, error) {
 	if !d.cache.grow(d, int64(len(p))) {
-		return 0, errTooLarge
+		return 0, d.cache.tooLarge()
 	}
 	return d.file.Write(p)
 }

@@ -103,7 +103,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	addGPUFlag(f, &c.GPUDevices)
 	f.Bytes(&c.MemoryBytes, "max-memory", "70% of free memory", minWorkerMemory, "the memory limit for batches")
 	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
-	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for large queries, and for remote Parquet")
+	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for large queries, and for copies of input")
 	f.Text(&c.Programs.Cache, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")
 	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro for reading only")
 	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")

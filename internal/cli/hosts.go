@@ -70,7 +70,7 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(api.MaxMessageBytes)))
 	}
 	err = runner.RunHost(ctx, agent.Config{
-		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
+		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
 		Version: c.Version, Functions: c.Functions, Supervisor: c.Supervisor, Logger: c.Logger,
 	})
 	if ctx.Err() != nil { // an error makes the origin give up this worker's batches at once

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"runtime/debug"
 
 	"github.com/millrace/millrace/internal/bucket"
@@ -116,6 +117,10 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	c := s.Worker
 	c.Logger, c.Functions, c.OpenStore, c.Supervisor = log.Logger(), a.functions, open.Store, child
 	bucket.SetLogger(c.Logger)
+	if c.TempDir, err = filepath.Abs(c.TempDir); err != nil { // a host changes its working directory
+		return failed(err)
+	}
+	bucket.SetDownloads(c.TempDir, c.TempBytes)
 	if c.Tunneled {
 		err = joinTunnel(&c, child.Files[0])
 	} else {

@@ -26,7 +26,7 @@ func RunHost(ctx context.Context, config agent.Config) error {
 		return err
 	}
 	defer conn.Close()
-	return temp.With(func(folder string) error {
+	return temp.WithIn(config.TempDir, func(folder string) error {
 		if config.TempDir, err = filepath.Abs(folder); err != nil {
 			return err
 		}

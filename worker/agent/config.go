@@ -44,7 +44,7 @@ type Config struct {
 	MemoryBytes int64
 	// TempDir is the parent of the worker's temporary folder.
 	TempDir string
-	// TempBytes limits the temporary files of queries. Default: DefaultTempBytes.
+	// TempBytes limits the temporary files of queries, and copies of input. Default: DefaultTempBytes.
 	TempBytes int64
 	// Labels are matched against the labels that jobs require.
 	Labels map[string]string

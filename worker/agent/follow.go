@@ -38,7 +38,7 @@ func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
 	console := cmp.Or(a.config.Console, &Console{})
 	return stream.New(step, job, stream.Deps{
 		Stop: console.Stop, Draining: a.draining.Done(), Resumable: console.Resumable, Roots: a.config.Roots,
-		TempDir: a.temp.Path(), Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
+		TempDir: a.temp.Path(), TempBytes: a.config.TempBytes, Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
 		MemoryBytes: min(a.config.MemoryBytes, cmp.Or(job.GetSpec().GetLimits().GetMaxMemoryBytes(), a.config.MemoryBytes)),
 		Make: func(step *pb.Step) (processor.Step, error) {
 			if step.GetSql() != nil {

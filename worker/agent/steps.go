@@ -35,8 +35,12 @@ func (a *Agent) makeRunner() {
 		a.engine.Warm()
 	}
 	a.processes = pool.New(c.Slots, c.GPUs)
+	maxCopyBytes := c.TempBytes
+	if c.Alone { // `run` has no flag that raises the limit
+		maxCopyBytes = 0
+	}
 	a.runner = attempt.NewRunner(attempt.Config{
-		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp,
+		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp, MaxCopyBytes: maxCopyBytes,
 		Roots: c.Roots, Network: c.Network, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
 		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited,
 	})

@@ -76,7 +76,7 @@ func (w *withTables) load(ctx context.Context, a *processor.Attempt) (tables []p
 
 // options say how a table's files are reached. The caller closes their uploads.
 func (w *withTables) options(ctx context.Context, t *pb.Table) source.Options {
-	return source.Options{Roots: w.agent.config.Roots, Uploads: w.agent.runner.Uploads.Of(ctx, w.job).Table(t)}
+	return source.Options{Roots: w.agent.config.Roots, Uploads: w.agent.runner.Uploads.Of(ctx, w.job).Table(t), MaxCopyBytes: w.agent.runner.MaxCopyBytes}
 }
 
 // snapshotOf returns the bytes that pack has written for a table of a stream.

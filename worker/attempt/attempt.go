@@ -66,6 +66,8 @@ type Config struct {
 	Store store.Store
 	// Temp is the folder for temporary files.
 	Temp *temp.Folder
+	// MaxCopyBytes limits each copy of input in that folder; no limit if 0.
+	MaxCopyBytes int64
 	// Roots are the folders whose files jobs may read and write; all when nil.
 	Roots *roots.Roots
 	// Logs keeps the programs' messages. It may be nil.
@@ -104,7 +106,7 @@ type Runner struct {
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
 	return &Runner{
-		Config: config, stages: stages{open: map[stageKey]*stage{}}, spool: source.Spool{Temp: config.Temp},
+		Config: config, stages: stages{open: map[stageKey]*stage{}}, spool: source.Spool{Temp: config.Temp, MaxBytes: config.MaxCopyBytes},
 		lists: filelist.NewReader(config.Store), stored: overflow.NewReader(config.Store),
 	}
 }
@@ -411,7 +413,9 @@ func (r *Runner) memory(job *pb.JobContext) int64 {
 
 func (r *Runner) reader(job *pb.JobContext, files *uploads.Files) *source.Reader {
 	src, plan := api.Scanned(job)
-	return source.NewReader(src, plan, source.Options{Roots: r.Roots, Uploads: files, Starts: &r.starts, Spool: &r.spool, Job: job.GetJob(), Shift: r.Shift})
+	return source.NewReader(src, plan, source.Options{
+		Roots: r.Roots, Uploads: files, Starts: &r.starts, Spool: &r.spool, MaxCopyBytes: r.MaxCopyBytes, Job: job.GetJob(), Shift: r.Shift,
+	})
 }
 
 // input returns the input of a lease's first step.

@@ -68,7 +68,7 @@ type Config struct {
 	// TempDir is the parent of the worker's temporary folder. The folders of dead workers in it are
 	// removed.
 	TempDir string
-	// TempBytes limits the temporary files of queries. Default: agent.DefaultTempBytes.
+	// TempBytes limits the temporary files of queries, and copies of input. Default: agent.DefaultTempBytes.
 	TempBytes int64
 	// DataRoots are the folders that jobs may read and write. A folder followed by ":ro" is
 	// read-only.

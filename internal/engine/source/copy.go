@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/location"
 )
 
@@ -20,6 +21,9 @@ func CopyTable(ctx context.Context, t *pb.Table, o Options, folder string) (path
 	fragments, err := tableFragments(ctx, t, o)
 	if err != nil || len(fragments) == 0 {
 		return folder, err
+	}
+	if err := o.checkRoom(fragments...); err != nil {
+		return "", err
 	}
 	base := location.Dir(fragments[0].GetPath())
 	for _, f := range fragments {
@@ -40,7 +44,22 @@ func CopyTable(ctx context.Context, t *pb.Table, o Options, folder string) (path
 	return folder, nil
 }
 
+// checkRoom refuses files that together exceed MaxCopyBytes. Another worker may have a higher limit.
+func (o Options) checkRoom(files ...*pb.Fragment) error {
+	var size int64
+	for _, f := range files {
+		size += f.GetSizeBytes()
+	}
+	if o.MaxCopyBytes > 0 && size > o.MaxCopyBytes {
+		return processor.Unable("the program needs a copy of %d bytes, and the limit is %d: raise the workers' --temp-bytes", size, o.MaxCopyBytes)
+	}
+	return nil
+}
+
 func copyFile(ctx context.Context, f *pb.Fragment, o Options, path string, mode os.FileMode) error {
+	if err := o.checkRoom(f); err != nil {
+		return err
+	}
 	from, err := openChecked(ctx, f, o)
 	if err != nil {
 		return err

@@ -56,6 +56,8 @@ type Options struct {
 	Job    uint64
 	// Spool keeps the bytes that several batches of this Job read. It may be nil.
 	Spool *Spool
+	// MaxCopyBytes limits a program's copy of a file or a table; no limit if 0.
+	MaxCopyBytes int64
 	// Shift is added to the offsets of records in plain text files. Replay uses it for a file that
 	// holds one record of another file.
 	Shift int64

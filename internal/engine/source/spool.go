@@ -1,6 +1,7 @@
 package source
 
 import (
+	"cmp"
 	"os"
 	"sync"
 
@@ -14,6 +15,8 @@ const maxSpoolBytes = 1 << 30
 // from its start. A block that the disk can't take or return is fetched again. A nil Spool keeps nothing.
 type Spool struct {
 	Temp *temp.Folder
+	// MaxBytes lowers maxSpoolBytes, unless it is 0.
+	MaxBytes int64
 
 	lock    sync.Mutex
 	file    *os.File // has no name; nil before the first block
@@ -52,7 +55,11 @@ func (s *Spool) put(key spooled, bytes []byte) {
 	}
 	s.lock.Lock()
 	defer s.lock.Unlock()
-	isFull := s.size >= maxSpoolBytes
+	limit := min(cmp.Or(s.MaxBytes, maxSpoolBytes), maxSpoolBytes)
+	if key.size() > limit {
+		return
+	}
+	isFull := s.size+key.size() > limit
 	if _, known := s.offsets[key]; known || isFull && key.from > 0 {
 		return
 	}

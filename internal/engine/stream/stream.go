@@ -72,6 +72,8 @@ type Deps struct {
 	Resumable bool
 	// TempDir is where state spills; empty to keep it in memory.
 	TempDir string
+	// TempBytes limits the spilled state; no limit if 0.
+	TempBytes int64
 	// MemoryBytes is the worker's memory, or the job's limit if that is lower.
 	MemoryBytes int64
 }
@@ -222,7 +224,8 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 		return nil, err
 	}
 	if len(s.plan.GetKept()) > 0 {
-		o := duckdb.Options{TempDir: s.deps.TempDir, Settings: duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, TimeZone: a.TimeZone}}
+		o := duckdb.Options{TempDir: s.deps.TempDir}
+		o.Settings = duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: s.deps.TempBytes, TimeZone: a.TimeZone}
 		if k.kept, err = newKept(ctx, s.plan, o); err != nil {
 			return nil, err
 		}

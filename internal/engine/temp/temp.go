@@ -55,8 +55,11 @@ func Open(parent string) (*Folder, error) {
 
 // With calls do with a new folder in the system's temporary folder, and removes it afterwards. A command
 // may end soon, so With first waits until the folders of crashed processes are removed.
-func With(do func(folder string) error) error {
-	f, err := Open(os.TempDir())
+func With(do func(folder string) error) error { return WithIn(os.TempDir(), do) }
+
+// WithIn is With for a new folder under parent.
+func WithIn(parent string, do func(folder string) error) error {
+	f, err := Open(parent)
 	if err != nil {
 		return fmt.Errorf("%w (set TMPDIR to use another location)", err)
 	}

@@ -122,3 +122,19 @@ func TestMistypedTokenIsNotPrinted(t *testing.T) {
 		t.Error("an endless file was accepted")
 	}
 }
+
+func TestARedirectedTokenIsPrivate(t *testing.T) {
+	w := newWorld(t, nil)
+	w.run("", "certs", "pki")
+	file, err := os.Create(filepath.Join(w.dir, "token"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	cmd := w.command("token", "create", "--ca", "pki", "--role", "worker")
+	cmd.Stdout = file
+	w.want(w.finish(cmd), 0, "")
+	if info, _ := file.Stat(); info.Mode() != 0o600 {
+		t.Errorf("the file has mode %v", info.Mode())
+	}
+}

@@ -136,10 +136,11 @@ var mayImport = map[string][]string{
 	"internal/store":       {"internal/bucket", "internal/location", "internal/private", "api"},
 	"internal/bucket":      {"internal/location"},
 	"internal/location":    {},
-	"internal/gossip":      {"internal/connlimit", "api"},
-	"internal/identity":    {"internal/mtls", "internal/connlimit", "api"},
+	"internal/gossip":      {"internal/connlimit", "internal/sameuser", "api"},
+	"internal/identity":    {"internal/mtls", "internal/connlimit", "internal/sameuser", "api"},
 	"internal/telemetry":   {"internal/identity", "internal/connlimit"},
 	"internal/connlimit":   {},
+	"internal/sameuser":    {},
 	"internal/supervisor":  {},
 	"internal/factsv1":     {"api"},
 	"internal/originv1":    {"api"},
@@ -155,7 +156,7 @@ var mayImport = map[string][]string{
 }
 
 var (
-	base      = []string{"internal/store", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
+	base      = []string{"internal/store", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
 	testTools = []string{"internal/tests", "scripts"}

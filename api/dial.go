@@ -15,7 +15,7 @@ import (
 const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 
 // Dial returns a client of the coordinator at addr ("host:port"). The client uses TLS if it gets
-// the option [WithTLS] or [WithPKI].
+// the option [WithTLS] or [WithPKI]. Without TLS it trusts any process at addr, like millrace --server.
 //
 // Addr may list several coordinators of one cluster, separated by commas. Calls go to the
 // leader, and follow a failover. Dial doesn't connect, so a wrong address fails the first

@@ -47,7 +47,7 @@ type Config struct {
 	// Advertise is the HOST or HOST:PORT that others use. The port defaults to Listen's, and the
 	// host is detected.
 	Advertise string
-	// TLS names the certificate, the key and the CA. Without TLS, every caller may do everything.
+	// TLS names the certificate, the key and the CA. Without TLS, callers have no roles.
 	TLS identity.Files
 	// CAKey is the key file of a CA in TLS.CA. With it, the coordinator signs certificates for
 	// callers that have a certificate or a token.
@@ -63,7 +63,7 @@ type Config struct {
 	ShareStore bool
 	// GossipProfile is lan, wan or local; chosen from the address when empty.
 	GossipProfile string
-	// Insecure allows addresses beyond loopback without TLS or a gossip key.
+	// Insecure allows other users and addresses beyond loopback without TLS or a gossip key.
 	Insecure bool
 	// Watch has the addresses for metrics and profiles.
 	Watch telemetry.Addresses
@@ -227,14 +227,17 @@ func checkAddress(name, address string) error {
 	return nil
 }
 
-// secure returns the TLS options for serving and for dialling other coordinators. It also returns
+// secure returns the credentials for serving and for dialling other coordinators. It also returns
 // the signer of certificates, or nil without CAKey.
 func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Signer, error) {
 	if !s.config.TLS.Set() {
 		if s.config.CAKey != "" {
 			return nil, nil, nil, errors.New("--tls-ca-key also needs --tls-cert, --tls-key and --tls-ca")
 		}
-		return nil, nil, nil, nil
+		if s.config.Insecure {
+			return nil, nil, nil, nil
+		}
+		return []grpc.ServerOption{grpc.Creds(identity.SameUser())}, []grpc.DialOption{grpc.WithTransportCredentials(identity.SameUser())}, nil, nil
 	}
 	s.renewOwn()
 	keeper, err := identity.Open(s.config.TLS)
@@ -312,7 +315,7 @@ func (s *Server) join(addresses []string) (err error) {
 	s.gossip, err = gossip.Start(context.Background(), gossip.Config{
 		Name: s.self.name, Incarnation: s.self.incarnation, Role: gossip.Coordinator, Join: s.config.Join,
 		Bind: s.config.Gossip, Advertise: gossip.HostOf(s.config.Advertise), KeyFile: s.config.GossipKeyFile, Profile: s.config.GossipProfile,
-		Addresses: addresses, Version: s.config.Version, Logger: s.config.Logger,
+		Addresses: addresses, Version: s.config.Version, Logger: s.config.Logger, SameUser: !s.config.TLS.Set() && !s.config.Insecure,
 	})
 	if err != nil {
 		return fmt.Errorf("gossip: %w", err)

@@ -7,7 +7,6 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -25,7 +24,7 @@ func (a *app) coordinatorsCommand() *cobra.Command {
 	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		var list []view.Coordinator
 		for address := range strings.SplitSeq(conn.server, ",") {
-			state, err := describeCoordinator(ctx, address, conn.tls)
+			state, err := conn.describeCoordinator(ctx, address)
 			if err != nil {
 				list = append(list, view.Coordinator{Address: address, Error: transportMessage(err)})
 			} else {
@@ -40,8 +39,8 @@ func (a *app) coordinatorsCommand() *cobra.Command {
 }
 
 // describeCoordinator asks the coordinator at one address for its state.
-func describeCoordinator(ctx context.Context, address string, tls identity.Files) (*pb.DescribeCoordinatorResponse, error) {
-	client, err := dial(address, tls)
+func (conn *connection) describeCoordinator(ctx context.Context, address string) (*pb.DescribeCoordinatorResponse, error) {
+	client, err := dial(address, conn.tls, conn.options...)
 	if err != nil {
 		return nil, err
 	}

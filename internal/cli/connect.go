@@ -18,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/sameuser"
 )
 
 // connectWithin is the timeout of one attempt to reach a coordinator.
@@ -59,8 +60,9 @@ func addServerFlag(f settings.Flags, o *clientOptions) {
 // connection is an API client, together with its coordinator addresses and its TLS files.
 type connection struct {
 	*api.Client
-	server string
-	tls    identity.Files
+	server  string
+	tls     identity.Files
+	options []api.DialOption // for further connections to these coordinators
 }
 
 // isForeign reports whether the job belongs to another user. The current user is the name in conn's
@@ -88,15 +90,19 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	if err != nil {
 		return nil, err
 	}
-	client, err := dial(server, o.tls)
+	var options []api.DialOption
+	if o.server == "" && !o.tls.Set() { // any user can listen on the default address
+		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(identity.SameUser())))
+	}
+	client, err := dial(server, o.tls, options...)
 	if err != nil {
 		return nil, err
 	}
-	return &connection{client, server, o.tls}, nil
+	return &connection{client, server, o.tls, options}, nil
 }
 
 // dial creates a client for a comma-separated list of coordinators.
-func dial(server string, files identity.Files) (*api.Client, error) {
+func dial(server string, files identity.Files, more ...api.DialOption) (*api.Client, error) {
 	options := []api.DialOption{api.WithGRPC(
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
 		grpc.WithUserAgent("millrace/"+Version),
@@ -107,7 +113,7 @@ func dial(server string, files identity.Files) (*api.Client, error) {
 		}
 		options = append(options, api.WithTLS(api.TLSFiles(files)))
 	}
-	client, err := api.Dial(server, options...)
+	client, err := api.Dial(server, append(options, more...)...)
 	if err != nil {
 		return nil, usage("%w", err)
 	}
@@ -152,6 +158,8 @@ func (conn *connection) callError(ctx context.Context, err error) error {
 	switch text := err.Error(); {
 	case strings.Contains(text, "unknown service millrace."):
 		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
+	case strings.Contains(text, sameuser.ErrOther.Error()) && api.CodeOf(err) == api.Unavailable:
+		return failed(fmt.Errorf("%s\nStart your own cluster with millrace up, use millrace login, or name this server with --server if you trust it", transportMessage(err)))
 	case strings.Contains(text, "error reading server preface"):
 		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportMessage(err)))
 	}

@@ -46,7 +46,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 		served <- abandonAfter(serving, coordinatorStopTimeout, func() error { return s.Run(serving) })
 	}()
 	err = run(ctx, upCluster{
-		conn: &connection{client, at.Local, folder.operator()}, user: o.owner(), owner: o.owner(), greeting: ownGreeting(o, folder, at),
+		conn: &connection{Client: client, server: at.Local, tls: folder.operator()}, user: o.owner(), owner: o.owner(), greeting: ownGreeting(o, folder, at),
 		renew: func() error { return identity.RenewOwn(folder.operator(), identity.AuthorityIn(folder.keys()).Key) },
 	})
 	client.Close()

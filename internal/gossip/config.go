@@ -35,6 +35,9 @@ type Config struct {
 	KeyFile string
 	// ReadKeys replaces an empty KeyFile for keys that are in memory; may be nil.
 	ReadKeys func() ([]byte, error)
+	// SameUser refuses TCP connections with other Unix users, so their members can't join. Only keys protect
+	// UDP, because any user can forge the source of a packet.
+	SameUser bool
 	// Profile is "lan", "wan" or "local". The default is "local" if the advertised address is
 	// loopback, and "lan" otherwise.
 	Profile string

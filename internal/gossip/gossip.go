@@ -99,7 +99,7 @@ func (g *Gossip) start(ctx context.Context) error {
 			return err
 		}
 	}
-	t, port := newTransport(g.alive, ports, g.log), ports.number()
+	t, port := newTransport(g.alive, ports, g.config.SameUser, g.log), ports.number()
 	advertised = netip.AddrPortFrom(advertised.Addr(), cmp.Or(advertised.Port(), port))
 	g.own = []netip.AddrPort{advertised, netip.AddrPortFrom(bind.Addr(), port)}
 	c.Name = gossipName(g.config.Name, g.config.Incarnation)

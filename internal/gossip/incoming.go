@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/connlimit"
+	"github.com/millrace/millrace/internal/sameuser"
 )
 
 // memberlist buffers a whole message before it checks the key. These limits bound the memory
@@ -30,6 +31,7 @@ const acceptPause = 100 * time.Millisecond
 func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 	all := connlimit.NewPool(min(maxStreams, connlimit.MaxFiles()/8), log, "too many gossip connections: the host with the most loses its oldest")
 	large := connlimit.NewPool(maxLargeStreams, log, "too many large gossip messages: the host with the most loses its oldest")
+	var refusals connlimit.LogLimit
 	for {
 		c, err := t.ports.tcp.Accept()
 		if err != nil {
@@ -40,6 +42,10 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 				return
 			}
 		}
+		if t.sameUser && !isSameUser(c, log, &refusals) {
+			c.Close()
+			continue
+		}
 		in := &incoming{Conn: c, large: large, releases: []func(){all.Add(c)}}
 		select {
 		case t.streams <- in:
@@ -49,6 +55,18 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 			in.Close()
 		}
 	}
+}
+
+// isSameUser checks an accepted connection. It logs only a known other user: a coordinator's probe closes its
+// connection at once, and then has no user.
+func isSameUser(c net.Conn, log *slog.Logger, limit *connlimit.LogLimit) bool {
+	err := sameuser.Check(c)
+	if errors.Is(err, sameuser.ErrOther) {
+		if _, ok := limit.Allow(otherUsers, time.Now()); ok {
+			log.Warn("gossip refused: "+otherUsers, "error", err)
+		}
+	}
+	return err == nil
 }
 
 // incoming is an accepted connection. One goroutine of memberlist reads and closes it.

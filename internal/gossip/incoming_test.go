@@ -15,7 +15,7 @@ func TestIncomingStreamsAreLimited(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	transport, port := newTransport(t.Context(), ports, testLog(t, nil)), ports.number()
+	transport, port := newTransport(t.Context(), ports, false, testLog(t, nil)), ports.number()
 	defer transport.Shutdown()
 	call := func(bytes int64) (net.Conn, error) {
 		caller, err := net.Dial("tcp", netip.AddrPortFrom(host, port).String())

@@ -56,6 +56,9 @@ func explainKeyError(text string) string {
 // notGossipPort is the advice when an address answers with another protocol.
 const notGossipPort = "this is not a gossip port: use the coordinator's --gossip address (default port 7401), not its --listen address (7400)"
 
+// otherUsers is the advice when Config.SameUser refuses a connection.
+const otherUsers = "members of different users need TLS, as with --token, or --insecure on both sides"
+
 // explainJoinError rewrites memberlist's error of a failed join for the operator.
 func explainJoinError(member, why string) string {
 	why = strings.TrimPrefix(why, "failed to join "+member+": ")

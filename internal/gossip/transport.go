@@ -4,30 +4,34 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/millrace/millrace/internal/sameuser"
 )
 
 // transport is memberlist's access to the network. Unlike memberlist's own, it works on open ports,
 // limits incoming connections, and closes outgoing ones when ctx ends.
 type transport struct {
-	ports   *Ports
-	ctx     context.Context
-	packets chan *memberlist.Packet
-	streams chan net.Conn // incoming connections that are within the limits
+	ports    *Ports
+	sameUser bool // see Config.SameUser
+	ctx      context.Context
+	packets  chan *memberlist.Packet
+	streams  chan net.Conn // incoming connections that are within the limits
 
 	stop      context.CancelFunc // ends the receivers
 	receivers sync.WaitGroup
 }
 
 // newTransport starts to receive on the ports.
-func newTransport(ctx context.Context, ports *Ports, warnings *slog.Logger) *transport {
+func newTransport(ctx context.Context, ports *Ports, sameUser bool, warnings *slog.Logger) *transport {
 	open, stop := context.WithCancel(context.Background())
-	t := &transport{ports: ports, ctx: ctx, packets: make(chan *memberlist.Packet), streams: make(chan net.Conn), stop: stop}
+	t := &transport{ports: ports, sameUser: sameUser, ctx: ctx, packets: make(chan *memberlist.Packet), streams: make(chan net.Conn), stop: stop}
 	t.receivers.Go(func() { t.receivePackets(open.Done()) })
 	t.receivers.Go(func() { t.acceptStreams(open.Done(), warnings) })
 	return t
@@ -95,10 +99,17 @@ func (t *transport) DialTimeout(address string, timeout time.Duration) (net.Conn
 
 // DialAddressTimeout connects to another member. Memberlist dials only with this method.
 func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
-	d := net.Dialer{Timeout: timeout}
-	c, err := d.DialContext(t.ctx, "tcp", a.Addr)
+	ctx, cancel := context.WithTimeout(t.ctx, timeout)
+	defer cancel()
+	c, err := new(net.Dialer).DialContext(ctx, "tcp", a.Addr)
 	if err != nil {
 		return nil, err
+	}
+	if t.sameUser {
+		if err := sameuser.CheckServer(ctx, c); err != nil {
+			c.Close()
+			return nil, fmt.Errorf("%w; %s", err, otherUsers)
+		}
 	}
 	return &outgoing{Conn: c, stop: context.AfterFunc(t.ctx, func() { c.Close() })}, nil
 }

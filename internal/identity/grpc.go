@@ -60,7 +60,7 @@ func (s *serverCredentials) handshake(p *peekedConn) (net.Conn, credentials.Auth
 	}
 	p.peeked = peeked[:n]
 	if string(peeked) == plaintextPrefix {
-		rejectPlaintext(p)
+		rejectPlaintext(p, codes.Unauthenticated, plaintextHint)
 		return nil, nil, errors.New("it does not use TLS")
 	}
 	return s.TransportCredentials.ServerHandshake(p)
@@ -124,8 +124,8 @@ const (
 )
 
 // rejectPlaintext answers a plaintext client's first request with a gRPC error, so that the
-// user sees plaintextHint instead of a broken connection.
-func rejectPlaintext(c *peekedConn) {
+// user sees the message instead of a broken connection.
+func rejectPlaintext(c net.Conn, code codes.Code, message string) {
 	if c.SetDeadline(time.Now().Add(lingerTime)) != nil {
 		return
 	}
@@ -145,7 +145,7 @@ func rejectPlaintext(c *peekedConn) {
 		}
 		if call, ok := got.(*http2.HeadersFrame); ok {
 			f.WriteHeaders(http2.HeadersFrameParam{ //nolint:errcheck // the client is rejected either way
-				StreamID: call.StreamID, BlockFragment: plaintextResponse(), EndStream: true, EndHeaders: true,
+				StreamID: call.StreamID, BlockFragment: plaintextResponse(code, message), EndStream: true, EndHeaders: true,
 			})
 			return
 		}
@@ -153,14 +153,14 @@ func rejectPlaintext(c *peekedConn) {
 }
 
 // plaintextResponse returns the header block of a trailers-only gRPC response.
-func plaintextResponse() []byte {
+func plaintextResponse(code codes.Code, message string) []byte {
 	var text bytes.Buffer
 	e := hpack.NewEncoder(&text)
 	for _, h := range []hpack.HeaderField{
 		{Name: ":status", Value: "200"},
 		{Name: "content-type", Value: "application/grpc"},
-		{Name: "grpc-status", Value: strconv.Itoa(int(codes.Unauthenticated))},
-		{Name: "grpc-message", Value: plaintextHint},
+		{Name: "grpc-status", Value: strconv.Itoa(int(code))},
+		{Name: "grpc-message", Value: message},
 	} {
 		e.WriteField(h) //nolint:errcheck // writing to a buffer never fails
 	}

@@ -55,7 +55,7 @@ type Config struct {
 	KeysRenewed func(identity.Content) `json:"-"`
 	// TokenAddresses are the coordinators in Token. The worker dials them even without gossip. Reserve sets them.
 	TokenAddresses identity.Addresses
-	// Insecure allows access from other machines without TLS or a gossip key.
+	// Insecure allows access from other users and machines without TLS or a gossip key.
 	Insecure bool
 	// Watch has the telemetry addresses.
 	Watch telemetry.Addresses

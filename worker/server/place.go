@@ -55,6 +55,10 @@ func (c Config) host(ctx context.Context) (string, error) {
 	return "", nil
 }
 
+// sameUser reports whether the worker talks only to processes of its own user. An address in Join makes no
+// exception, because the coordinators' addresses come from gossip, whose packets any user can forge.
+func (c Config) sameUser() bool { return !c.hasTLS() && !c.Insecure && !c.Tunneled }
+
 // warnExposed logs the unprotected access that --insecure has allowed.
 func (c Config) warnExposed() {
 	if open := identity.Exposure(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Gossip); open != "" {

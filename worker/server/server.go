@@ -106,7 +106,7 @@ func (s *Server) join(ctx context.Context) (err error) {
 		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker,
 		Bind: c.Gossip, Ports: c.Ports, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
 		Slots: c.Slots, Zone: c.Zone, Version: c.Version, Resolve: c.Resolve, Logger: c.Logger,
-		ReadKeys: readKeys, Optional: slices.Equal(c.Join, c.TokenAddresses.Gossip),
+		ReadKeys: readKeys, Optional: slices.Equal(c.Join, c.TokenAddresses.Gossip), SameUser: c.sameUser(),
 	})
 	return err
 }
@@ -120,6 +120,8 @@ func (s *Server) makeAgent() (err error) {
 	credentials := insecure.NewCredentials()
 	if s.keeper != nil {
 		credentials = s.keeper.ClientCredentials(identity.Coordinator)
+	} else if c.sameUser() {
+		credentials = identity.SameUser()
 	}
 	s.coordinators = newCoordinators(credentials, s.tokenServers, c.Logger)
 	if c.Tunneled {

@@ -1,0 +1,11 @@
+//go:build !linux
+
+package sameuser
+
+import (
+	"net"
+	"os"
+)
+
+// ownerOf assumes that the machine has one user. macOS has no documented call for the owner of a TCP socket.
+func ownerOf(_, _ *net.TCPAddr) (int, error) { return os.Geteuid(), nil }

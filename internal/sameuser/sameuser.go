@@ -1,0 +1,55 @@
+// Package sameuser decides whether the other end of a TCP connection belongs to this process's Unix user.
+// It asks the kernel about the connection itself, so a port that changes hands can't mislead it. Its callers
+// decide which connections need the check.
+//
+// Only Linux is asked. On other systems, every connection within the machine passes.
+package sameuser
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"time"
+)
+
+// ErrOther means that the peer is known to be foreign. After any other error, its user is unknown.
+var ErrOther = errors.New("belongs to another user or machine")
+
+var errNotAccepted = errors.New("no process has accepted the connection")
+
+// The range of the pauses while a server has not accepted a connection.
+const firstPause, longestPause = 50 * time.Microsecond, 50 * time.Millisecond
+
+// Check returns an error unless the peer of an accepted connection belongs to this user. It never waits.
+func Check(c net.Conn) error {
+	local, _ := c.LocalAddr().(*net.TCPAddr)
+	peer, isTCP := c.RemoteAddr().(*net.TCPAddr)
+	if isHere := isTCP && (peer.IP.IsLoopback() || peer.IP.Equal(local.IP)); !isHere {
+		return fmt.Errorf("%s %w", c.RemoteAddr(), ErrOther)
+	}
+	switch user, err := ownerOf(peer, local); {
+	case err != nil:
+		return fmt.Errorf("the user of %s is unknown: %w", peer, err)
+	case user != os.Geteuid():
+		return fmt.Errorf("%s %w (user ID %d)", peer, ErrOther, user)
+	}
+	return nil
+}
+
+// CheckServer is Check for a dialed connection. It waits until the server has accepted the connection,
+// which has no owner before that.
+func CheckServer(ctx context.Context, c net.Conn) error {
+	for pause := firstPause; ; pause = min(2*pause, longestPause) {
+		err := Check(c)
+		if !errors.Is(err, errNotAccepted) {
+			return err
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return err
+		}
+	}
+}

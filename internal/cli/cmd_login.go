@@ -147,13 +147,15 @@ type closableConn struct {
 // useLogin copies the saved certificate and coordinator addresses from `millrace login` into the
 // client options. It does nothing if the options already have a certificate. It also ignores the login
 // if --server is a loopback address that the login doesn't list. Such a server probably belongs to
-// another cluster. A running `millrace up` counts as a login.
+// another cluster. The user's own `millrace up` counts as a login.
 func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	dir, err := loginFolder()
 	if err != nil || o.tls.Set() {
 		return nil // the user has no home folder to hold a login, or o already has a certificate
 	}
-	if folder, server := findOwnCluster(o.server); folder != "" {
+	if folder, server, err := findOwnCluster(o.server); err != nil {
+		return err
+	} else if folder != "" {
 		o.server, o.tls, o.isOwn = server, folder.operator(), true
 		return nil
 	}

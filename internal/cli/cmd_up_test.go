@@ -132,7 +132,37 @@ func TestUpKeepsTheSavedLogin(t *testing.T) {
 	reaches(theirs, "--server="+theirs.facts["server"])
 	own.signal(syscall.SIGKILL)
 	own.wait()
+	w.want(guest.run("", "list"), 1, "", "your cluster script is down")
+	reaches(theirs, "--server="+theirs.facts["server"])
+	own = guest.serve("up", "script", "true", anyLoopbackPort)
+	own.signal(syscall.SIGINT)
+	own.wait()
 	reaches(theirs)
+}
+
+func TestCommandsReportACrashedCluster(t *testing.T) {
+	longtest.Skip(t)
+	w := newWorld(t, map[string]string{"a": "a\n"})
+	up := w.serve("up", "script", "true", anyLoopbackPort)
+	up.signal(syscall.SIGKILL)
+	up.wait()
+	const down, lock = "your cluster script is down", "state/millrace/up/script/lock"
+	named := "--server=" + up.facts["server"]
+	for _, args := range [][]string{{"submit", "--command=cat", "a"}, {"coordinators"}, {"list", named}, {"worker"}} {
+		w.want(w.run("", args...), 1, "", down, lock)
+	}
+
+	failToStart := func() { w.want(w.run("", "up", "script", "true", anyLoopbackPort, "--store=a"), 2, "") }
+	failToStart()
+	w.want(w.run("", "list"), 1, "", down)
+
+	if err := os.Remove(filepath.Join(w.dir, lock)); err != nil {
+		t.Fatal(err)
+	}
+	failToStart()
+	if got := w.run("", "list", named); strings.Contains(got.stderr, down) {
+		t.Errorf("%+v", got)
+	}
 }
 
 func TestUpFlags(t *testing.T) {

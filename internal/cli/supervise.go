@@ -48,6 +48,11 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	}
 	logger, flush := a.processLogger()
 	defer flush()
+	if namesCluster := len(c.Join) > 0 || c.Token != "" || c.TLS.Set() || c.Tunneled; !namesCluster {
+		if _, _, err := findOwnCluster(""); err != nil {
+			return err
+		}
+	}
 	if err := a.workerConfig(c); err != nil {
 		return err
 	}

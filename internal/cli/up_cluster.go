@@ -23,7 +23,8 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	if err != nil {
 		return err
 	}
-	defer unlock()
+	end := clusterNotStarted
+	defer func() { unlock(end) }()
 	if err := folder.makeKeys(o.owner()); err != nil {
 		return failed(fmt.Errorf("make the keys in %s: %w", folder.keys(), err))
 	}
@@ -38,6 +39,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	if err != nil {
 		return err
 	}
+	end = clusterCrashed // also after a panic
 	ctx, endPool := context.WithCancel(ctx)
 	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
 	served := make(chan error, 1)
@@ -50,10 +52,15 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 		renew: func() error { return identity.RenewOwn(folder.operator(), identity.AuthorityIn(folder.keys()).Key) },
 	})
 	client.Close()
-	crashed := len(served) > 0
+	crashed, wasStopped := len(served) > 0, ctx.Err() != nil
 	stop()
-	if failure := <-served; failure != nil && (crashed || errors.Is(failure, errStuck)) {
+	switch failure := <-served; {
+	case failure != nil && (crashed || errors.Is(failure, errStuck)):
 		return failed(fmt.Errorf("the coordinator: %w", failure))
+	case wasStopped:
+		end = clusterStopped
+	default:
+		end = clusterNotStarted
 	}
 	return err
 }
@@ -63,7 +70,7 @@ func ownGreeting(o *upOptions, folder clusterFolder, at clusterAddresses) string
 	if *o.client != (clientOptions{}) {
 		text += "Your settings name a server or keys, which override this login: see millrace config submit.\n"
 	} else if !loginTime().IsZero() {
-		text += "Your earlier login is kept. It applies with --server, and when this command has ended.\n"
+		text += "Your earlier login is kept. It applies with --server, and when you have stopped this command.\n"
 	}
 	return text + fmt.Sprintf("  state     %s\n", folder)
 }

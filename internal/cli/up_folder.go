@@ -3,6 +3,7 @@ package cli
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -14,9 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// clusterFolder holds the keys, the store and the addresses of a cluster that `up` runs. While it is
-// locked, the user's other commands take it as a login. So `up` never changes the saved login, and
-// leaves no stale one when it is killed.
+// clusterFolder holds the keys, the store and the addresses of a cluster that `up` runs. While its lock
+// file exists, the user's other commands take it as a login, so `up` never changes the saved login. An
+// orderly stop removes that file. A file that no process has locked means that the cluster has crashed.
 type clusterFolder string
 
 // The files in a clusterFolder.
@@ -32,14 +33,24 @@ func (f clusterFolder) operator() identity.Files {
 	return mtls.FilesIn(f.keys(), string(identity.Operator))
 }
 
+// clusterEnd says how `up` has ended.
+type clusterEnd int
+
+const (
+	clusterCrashed clusterEnd = iota
+	clusterStopped
+	clusterNotStarted // an earlier crash still counts
+)
+
 // lockCluster creates and locks a cluster's folder. It uses a POSIX lock, which others can test without
 // taking it. This process must not call isUp, because closing the file again would drop the lock.
-func lockCluster(name string) (_ clusterFolder, unlock func(), err error) {
+func lockCluster(name string) (_ clusterFolder, unlock func(clusterEnd), err error) {
 	path, err := store.MakeStateFolder(upName, name)
 	if err != nil {
 		return "", nil, usage("there is no folder for the cluster's keys and jobs: %w; set XDG_STATE_HOME", err)
 	}
 	folder := clusterFolder(path)
+	hadCrashed := folder.isOwn()
 	lock, err := os.OpenFile(folder.path(clusterLockFile), os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return "", nil, failed(err)
@@ -50,8 +61,16 @@ func lockCluster(name string) (_ clusterFolder, unlock func(), err error) {
 		at, _ := folder.addresses()
 		return "", nil, usage("your cluster %s is already up on %s\nFor a second cluster, add --name NAME. For a second pool, also add --server %s", name, at.Machine, at.Advertised)
 	}
-	return folder, func() { os.Remove(lock.Name()); lock.Close() }, nil
+	return folder, func(end clusterEnd) {
+		if end == clusterStopped || end == clusterNotStarted && !hadCrashed {
+			os.Remove(lock.Name())
+		}
+		lock.Close()
+	}, nil
 }
+
+// isOwn reports whether the cluster runs or has crashed.
+func (f clusterFolder) isOwn() bool { return !modTime(f.path(clusterLockFile)).IsZero() }
 
 // isUp reports whether another process runs the cluster. On a file system without locks, the lock
 // file's existence decides.
@@ -128,27 +147,36 @@ func (at clusterAddresses) matches(server string) bool {
 	return sharesServer(server, at.Advertised+","+at.nearest()) || sameMachine && portOf(server) == portOf(at.Local)
 }
 
-// findOwnCluster returns the user's running cluster at the address of --server, or "" for none. Without
-// --server it returns the one that started last, unless the user has logged in elsewhere since.
-func findOwnCluster(server string) (found clusterFolder, address string) {
+// findOwnCluster returns the user's cluster at the address of --server, or "" for none. Without --server it
+// returns the one that started last, unless the user has logged in elsewhere since. It fails if that cluster
+// has crashed, so that its jobs go nowhere else.
+func findOwnCluster(server string) (found clusterFolder, address string, err error) {
 	state, err := store.StateFolder()
 	if err != nil {
-		return "", ""
+		return "", "", nil
 	}
 	entries, _ := os.ReadDir(filepath.Join(state, upName)) // missing before the first `up`
 	latest := loginTime()
 	for _, entry := range entries {
 		folder := clusterFolder(filepath.Join(state, upName, entry.Name()))
 		at, err := folder.addresses()
+		isNamed := err == nil && at.matches(server)
 		switch started := modTime(folder.path(clusterAddressFile)); {
-		case err != nil || !folder.isUp():
-		case at.matches(server):
-			return folder, server
+		case !folder.isOwn():
+		case isNamed && folder.isUp():
+			return folder, server, nil
+		case isNamed: // a later cluster may run at the same address
+			found, address = folder, server
 		case server == "" && started.After(latest):
 			found, address, latest = folder, at.nearest(), started
 		}
 	}
-	return found, address
+	if found != "" && !found.isUp() {
+		return "", "", failed(fmt.Errorf("your cluster %s is down: its millrace up has crashed or was killed\n"+
+			"Run the same millrace up again, and its jobs continue. To stop using this cluster, delete %s",
+			filepath.Base(string(found)), found.path(clusterLockFile)))
+	}
+	return found, address, nil
 }
 
 // loginTime returns the time of the last `millrace login`. It is zero without a saved login.

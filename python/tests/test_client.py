@@ -30,6 +30,12 @@ assert pathlib.Path("out.csv").read_text() == "total\\n11\\n"
 assert run.bad[0].input == {"n": 0}, run.bad
 """
 
+DISTRUST = """
+import pickle, unittest
+with unittest.TestCase().assertRaisesRegex(pickle.UnpicklingError, "trust=True"):
+    list(client.map(lambda n: slice(n), [1]))
+"""
+
 
 @pytest.mark.parametrize("client", ["mill", "mill.connect({!r}, upload=True)"])
 def test_the_same_lines(client, cluster, tmp_path):
@@ -46,7 +52,8 @@ def test_the_same_lines_on_hosts_without_packages(tmp_path):
     files = tmp_path / "files"
     for package in (mill, cloudpickle):
         shutil.copytree(Path(package.__file__).parent, files / "site-packages" / package.__name__)
-    (files / "lines.py").write_text(f"import headrace as mill\nclient = mill.ssh(['node1', 'node2']){LINES}")
+    script = f"import headrace as mill\nclient = mill.ssh(['node1', 'node2']){LINES}{DISTRUST}"
+    (files / "lines.py").write_text(script)
     command = """cp -r "$0"/* /home && cp "$1" /home/millrace && chmod -R a+rX /home/[lms]* &&
         mv /home/lines.py /home/try &&
         ./on head env MILLRACE_PROGRAM=/home/millrace PYTHONPATH=/home/site-packages python3 lines.py"""
@@ -55,6 +62,17 @@ def test_the_same_lines_on_hosts_without_packages(tmp_path):
         subprocess.run([hosts, tmp_path / "hosts", "sh", "-c", command, files, program], check=True)
     finally:
         shutil.rmtree(tmp_path / "hosts")  # it has three copies of the program
+
+
+def test_a_local_job_takes_no_hosts():
+    with pytest.raises(TypeError, match=r"mill\.ssh"):
+        list(mill.map(abs, [1], ssh="node1"))
+
+
+def test_a_pyarrow_that_unpickles_is_refused(monkeypatch):
+    monkeypatch.setattr("pyarrow.__version__", "14.0.0")
+    with pytest.raises(ImportError, match="pip install -U pyarrow"):
+        mill.sql("SELECT 1").to_arrow()
 
 
 def test_the_callers_table_joins_the_workers_files(cluster, tmp_path):

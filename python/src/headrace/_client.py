@@ -144,14 +144,15 @@ def connect(
     return Client(Target("cluster", {**options, "server": _listed(server) if server else None}, trust))
 
 
-def ssh(hosts: str | Sequence[str], *, trust: bool = True, **options: Unpack[Options]) -> Client:
+def ssh(hosts: str | Sequence[str], *, trust: bool = False, **options: Unpack[Options]) -> Client:
     """Returns a client that runs each job on other machines. Input and output stay on this one.
 
     The hosts need an ssh login, your version of Python, and the packages that your functions import.
 
     Args:
         hosts: Each is `[SLOTS/][USER@]HOST[:PORT]`.
-        trust: False accepts only plain values and arrays as results, as after `connect`.
+        trust: Accepts any object as a result, not only plain values and arrays. Unpickling lets the
+            hosts run code on this machine.
         **options: Options for all jobs, such as `python_interpreter` and `upload_file`.
 
     Examples:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import IO, Any
 
 _CHUNK_RECORDS = 65_536  # slots share a file by its record batches
+_SAFE_PYARROW = [14, 0, 1]  # earlier versions unpickle a part of the schema (CVE-2023-47248)
 
 
 @dataclass(frozen=True)
@@ -25,9 +27,12 @@ class Frame:
 def need(package: str, purpose: str) -> Any:
     """Imports an optional package."""
     try:
-        return importlib.import_module(package)
+        module = importlib.import_module(package)
     except ModuleNotFoundError as error:
         raise ImportError(f"{purpose} needs {package}: pip install {package}") from error
+    if package == "pyarrow" and [*map(int, re.findall(r"\d+", module.__version__))] < _SAFE_PYARROW:
+        raise ImportError(f"pyarrow {module.__version__} can run code in its input: pip install -U pyarrow")
+    return module
 
 
 def source_of(data: Any) -> str | Frame:

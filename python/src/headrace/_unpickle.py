@@ -55,7 +55,7 @@ def loads(data: bytes, trusted: bool, shared: Sequence[object] = ()) -> Any:
 def _refuse(what: str) -> NoReturn:
     raise pickle.UnpicklingError(
         f"a worker sent {what:.200}, and unpickling that could run code here: "
-        "return plain values or numpy arrays, or connect with trust=True"
+        "return plain values or numpy arrays, or pass trust=True to connect or ssh"
     )
 
 

@@ -198,7 +198,7 @@ func (c *checker) blank(at, text string) {
 
 // commandLine checks that a command can be split into words.
 func (c *checker) commandLine(at, line string, options *pb.CommandOptions) {
-	if options.GetShell() || strings.TrimSpace(line) == "" {
+	if HasShell(options) || strings.TrimSpace(line) == "" {
 		return
 	}
 	switch _, err := SplitCommand(line); {

@@ -18,6 +18,12 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 	if isPlain && (isBytes(field) || isMaxBad(field)) { // both may be numbers
 		given, isText = plain, true
 	}
+	if b, ok := node.(*ast.BoolNode); ok && isShell(field) {
+		if !b.Value {
+			return field.Default(), true
+		}
+		given, isText = "sh", true
+	}
 	var value protoreflect.Value
 	var valid bool
 	var hint string
@@ -60,6 +66,11 @@ func isBytes(field protoreflect.FieldDescriptor) bool {
 // isMaxBad reports whether a field has the syntax of ParseMaxBad.
 func isMaxBad(field protoreflect.FieldDescriptor) bool {
 	return field.FullName() == "millrace.v1.Limits.max_bad"
+}
+
+// isShell reports whether a field names a shell, and so also takes true and false.
+func isShell(field protoreflect.FieldDescriptor) bool {
+	return field.FullName() == "millrace.v1.CommandOptions.shell"
 }
 
 // text returns the value of a string node: quoted, plain, a block or tagged !!str.

@@ -84,11 +84,8 @@ func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 	if runs == RunsPerBatch {
 		return
 	}
-	argv := []string{s.GetCommand()}
-	if !options.GetShell() {
-		argv, _ = SplitCommand(s.GetCommand()) // a malformed command has its own fault
-	}
-	_, err := placeholder.New(argv, options.GetShell(), make(placeholder.Names, len(spec.GetSource().GetLists())))
+	argv, _ := CommandArgv(s.GetCommand(), options) // a malformed command has its own fault
+	_, err := placeholder.New(argv, HasShell(options), make(placeholder.Names, len(spec.GetSource().GetLists())))
 	switch {
 	case len(argv) > 0 && err != nil && !errors.Is(err, placeholder.ErrNoPlace):
 		problem, hint, _ := strings.Cut(err.Error(), ": ")

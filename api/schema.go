@@ -140,6 +140,8 @@ func (s *schema) single(field protoreflect.FieldDescriptor, limit bound) object 
 			number("integer", unbounded),
 			{"type": "string", "pattern": maxBadPattern, "examples": []string{"100", "1%"}},
 		}}
+	case isShell(field):
+		return object{"anyOf": []object{{"type": "boolean"}, s.enum(field.Enum())}}
 	case field.Message() != nil:
 		return s.reference(field.Message())
 	case field.Enum() != nil:

@@ -3,6 +3,8 @@ package api
 import (
 	"errors"
 	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // Errors of SplitCommand.
@@ -11,6 +13,21 @@ var (
 	errLastEscape = errors.New("the command ends in a backslash, which escapes nothing")
 	errNoCommand  = errors.New("the command is empty")
 )
+
+// HasShell reports whether a command with these options is a shell script.
+func HasShell(o *pb.CommandOptions) bool { return o.GetShell() != pb.Shell_SHELL_UNSPECIFIED }
+
+// CommandArgv returns the program and the arguments that run a command. With a shell, the command is the
+// last argument, and the error is nil.
+func CommandArgv(line string, o *pb.CommandOptions) ([]string, error) {
+	switch o.GetShell() {
+	case pb.Shell_SHELL_UNSPECIFIED:
+		return SplitCommand(line)
+	case pb.Shell_SHELL_BASH: // under sshd, bash would read ~/.bashrc
+		return []string{"bash", "--norc", "-o", "pipefail", "-c", line}, nil
+	}
+	return []string{"/bin/sh", "-c", line}, nil
+}
 
 // SplitCommand splits a command line into words by the shell's quoting rules, without
 // expansions or comments. Whitespace separates words. Inside '…', every byte is literal.

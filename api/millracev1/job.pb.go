@@ -379,6 +379,59 @@ func (Exchange) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
 }
 
+// The shell that runs a command.
+type Shell int32
+
+const (
+	// No shell.
+	Shell_SHELL_UNSPECIFIED Shell = 0
+	// `/bin/sh`.
+	Shell_SHELL_SH Shell = 1
+	// The worker's `bash`, with `pipefail`: a pipeline fails if any of its programs fails.
+	Shell_SHELL_BASH Shell = 2
+)
+
+// Enum value maps for Shell.
+var (
+	Shell_name = map[int32]string{
+		0: "SHELL_UNSPECIFIED",
+		1: "SHELL_SH",
+		2: "SHELL_BASH",
+	}
+	Shell_value = map[string]int32{
+		"SHELL_UNSPECIFIED": 0,
+		"SHELL_SH":          1,
+		"SHELL_BASH":        2,
+	}
+)
+
+func (x Shell) Enum() *Shell {
+	p := new(Shell)
+	*p = x
+	return p
+}
+
+func (x Shell) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Shell) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_job_proto_enumTypes[6].Descriptor()
+}
+
+func (Shell) Type() protoreflect.EnumType {
+	return &file_millrace_v1_job_proto_enumTypes[6]
+}
+
+func (x Shell) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Shell.Descriptor instead.
+func (Shell) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{6}
+}
+
 // The compression inside a Parquet file.
 type ParquetCodec int32
 
@@ -424,11 +477,11 @@ func (x ParquetCodec) String() string {
 }
 
 func (ParquetCodec) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[6].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[7].Descriptor()
 }
 
 func (ParquetCodec) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[6]
+	return &file_millrace_v1_job_proto_enumTypes[7]
 }
 
 func (x ParquetCodec) Number() protoreflect.EnumNumber {
@@ -437,7 +490,7 @@ func (x ParquetCodec) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ParquetCodec.Descriptor instead.
 func (ParquetCodec) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{7}
 }
 
 // A job: its source, its stages and its sink. A job file has the same fields.
@@ -1764,8 +1817,8 @@ type CommandOptions struct {
 	OutputFormat Format `protobuf:"varint,2,opt,name=output_format,json=outputFormat,proto3,enum=millrace.v1.Format" json:"output_format,omitempty"`
 	// Exit statuses that mean success. Default: 0.
 	OkExit []uint32 `protobuf:"varint,3,rep,packed,name=ok_exit,json=okExit,proto3" json:"ok_exit,omitempty"`
-	// Run the command with `/bin/sh -c`.
-	Shell bool `protobuf:"varint,4,opt,name=shell,proto3" json:"shell,omitempty"`
+	// Run the command as a script of this shell. In a job file, `true` means `sh`.
+	Shell Shell `protobuf:"varint,4,opt,name=shell,proto3,enum=millrace.v1.Shell" json:"shell,omitempty"`
 	// Reuse the process for many batches, exchanged as Arrow IPC streams.
 	Warm bool `protobuf:"varint,5,opt,name=warm,proto3" json:"warm,omitempty"`
 	// Run the program once for each line or record, with its values in place of `{}`, `{1}` or
@@ -1828,11 +1881,11 @@ func (x *CommandOptions) GetOkExit() []uint32 {
 	return nil
 }
 
-func (x *CommandOptions) GetShell() bool {
+func (x *CommandOptions) GetShell() Shell {
 	if x != nil {
 		return x.Shell
 	}
-	return false
+	return Shell_SHELL_UNSPECIFIED
 }
 
 func (x *CommandOptions) GetWarm() bool {
@@ -2619,12 +2672,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd2\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe6\x02\n" +
 	"\x0eCommandOptions\x126\n" +
 	"\finput_format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\vinputFormat\x128\n" +
 	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\foutputFormat\x12\x17\n" +
-	"\aok_exit\x18\x03 \x03(\rR\x06okExit\x12\x14\n" +
-	"\x05shell\x18\x04 \x01(\bR\x05shell\x12\x12\n" +
+	"\aok_exit\x18\x03 \x03(\rR\x06okExit\x12(\n" +
+	"\x05shell\x18\x04 \x01(\x0e2\x12.millrace.v1.ShellR\x05shell\x12\x12\n" +
 	"\x04warm\x18\x05 \x01(\bR\x04warm\x12\x1b\n" +
 	"\teach_line\x18\n" +
 	" \x01(\bR\beachLine\x126\n" +
@@ -2711,7 +2764,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x14EXCHANGE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10EXCHANGE_FORWARD\x10\x01\x12\x14\n" +
 	"\x10EXCHANGE_COLLECT\x10\x02\x12\x11\n" +
-	"\rEXCHANGE_SORT\x10\x03*\x8f\x01\n" +
+	"\rEXCHANGE_SORT\x10\x03*<\n" +
+	"\x05Shell\x12\x15\n" +
+	"\x11SHELL_UNSPECIFIED\x10\x00\x12\f\n" +
+	"\bSHELL_SH\x10\x01\x12\x0e\n" +
+	"\n" +
+	"SHELL_BASH\x10\x02*\x8f\x01\n" +
 	"\fParquetCodec\x12\x1d\n" +
 	"\x19PARQUET_CODEC_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12PARQUET_CODEC_NONE\x10\x01\x12\x18\n" +
@@ -2731,7 +2789,7 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_job_proto_rawDescData
 }
 
-var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
+var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
 var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_millrace_v1_job_proto_goTypes = []any{
 	(Gap)(0),                    // 0: millrace.v1.Gap
@@ -2740,86 +2798,88 @@ var file_millrace_v1_job_proto_goTypes = []any{
 	(Compression)(0),            // 3: millrace.v1.Compression
 	(PythonFormat)(0),           // 4: millrace.v1.PythonFormat
 	(Exchange)(0),               // 5: millrace.v1.Exchange
-	(ParquetCodec)(0),           // 6: millrace.v1.ParquetCodec
-	(*JobSpec)(nil),             // 7: millrace.v1.JobSpec
-	(*Follow)(nil),              // 8: millrace.v1.Follow
-	(*Source)(nil),              // 9: millrace.v1.Source
-	(*ValueList)(nil),           // 10: millrace.v1.ValueList
-	(*Kafka)(nil),               // 11: millrace.v1.Kafka
-	(*IntegerRange)(nil),        // 12: millrace.v1.IntegerRange
-	(*Csv)(nil),                 // 13: millrace.v1.Csv
-	(*Stage)(nil),               // 14: millrace.v1.Stage
-	(*Repeat)(nil),              // 15: millrace.v1.Repeat
-	(*PythonOptions)(nil),       // 16: millrace.v1.PythonOptions
-	(*CommandOptions)(nil),      // 17: millrace.v1.CommandOptions
-	(*Sink)(nil),                // 18: millrace.v1.Sink
-	(*ParquetOptions)(nil),      // 19: millrace.v1.ParquetOptions
-	(*Webhook)(nil),             // 20: millrace.v1.Webhook
-	(*PostgresSink)(nil),        // 21: millrace.v1.PostgresSink
-	(*FileSink)(nil),            // 22: millrace.v1.FileSink
-	(*Batching)(nil),            // 23: millrace.v1.Batching
-	(*Limits)(nil),              // 24: millrace.v1.Limits
-	nil,                         // 25: millrace.v1.JobSpec.LabelsEntry
-	nil,                         // 26: millrace.v1.JobSpec.TablesEntry
-	nil,                         // 27: millrace.v1.JobSpec.TableOptionsEntry
-	nil,                         // 28: millrace.v1.Stage.LabelsEntry
-	nil,                         // 29: millrace.v1.PythonOptions.ArgsEntry
-	nil,                         // 30: millrace.v1.PythonOptions.EnvEntry
-	nil,                         // 31: millrace.v1.CommandOptions.EnvEntry
-	(*durationpb.Duration)(nil), // 32: google.protobuf.Duration
+	(Shell)(0),                  // 6: millrace.v1.Shell
+	(ParquetCodec)(0),           // 7: millrace.v1.ParquetCodec
+	(*JobSpec)(nil),             // 8: millrace.v1.JobSpec
+	(*Follow)(nil),              // 9: millrace.v1.Follow
+	(*Source)(nil),              // 10: millrace.v1.Source
+	(*ValueList)(nil),           // 11: millrace.v1.ValueList
+	(*Kafka)(nil),               // 12: millrace.v1.Kafka
+	(*IntegerRange)(nil),        // 13: millrace.v1.IntegerRange
+	(*Csv)(nil),                 // 14: millrace.v1.Csv
+	(*Stage)(nil),               // 15: millrace.v1.Stage
+	(*Repeat)(nil),              // 16: millrace.v1.Repeat
+	(*PythonOptions)(nil),       // 17: millrace.v1.PythonOptions
+	(*CommandOptions)(nil),      // 18: millrace.v1.CommandOptions
+	(*Sink)(nil),                // 19: millrace.v1.Sink
+	(*ParquetOptions)(nil),      // 20: millrace.v1.ParquetOptions
+	(*Webhook)(nil),             // 21: millrace.v1.Webhook
+	(*PostgresSink)(nil),        // 22: millrace.v1.PostgresSink
+	(*FileSink)(nil),            // 23: millrace.v1.FileSink
+	(*Batching)(nil),            // 24: millrace.v1.Batching
+	(*Limits)(nil),              // 25: millrace.v1.Limits
+	nil,                         // 26: millrace.v1.JobSpec.LabelsEntry
+	nil,                         // 27: millrace.v1.JobSpec.TablesEntry
+	nil,                         // 28: millrace.v1.JobSpec.TableOptionsEntry
+	nil,                         // 29: millrace.v1.Stage.LabelsEntry
+	nil,                         // 30: millrace.v1.PythonOptions.ArgsEntry
+	nil,                         // 31: millrace.v1.PythonOptions.EnvEntry
+	nil,                         // 32: millrace.v1.CommandOptions.EnvEntry
+	(*durationpb.Duration)(nil), // 33: google.protobuf.Duration
 }
 var file_millrace_v1_job_proto_depIdxs = []int32{
-	9,  // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
-	14, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
-	18, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
-	23, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	32, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
-	24, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
-	25, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
-	8,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
-	26, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
-	27, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
-	32, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	32, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	32, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	10, // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
+	15, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
+	19, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
+	24, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
+	33, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	25, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
+	26, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
+	9,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
+	27, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
+	28, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
+	33, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	33, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	33, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
 	1,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
 	0,  // 14: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
-	12, // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
+	13, // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
 	2,  // 16: millrace.v1.Source.format:type_name -> millrace.v1.Format
 	3,  // 17: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
-	13, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
-	11, // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
-	10, // 20: millrace.v1.Source.lists:type_name -> millrace.v1.ValueList
-	15, // 21: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
+	14, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
+	12, // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
+	11, // 20: millrace.v1.Source.lists:type_name -> millrace.v1.ValueList
+	16, // 21: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
 	5,  // 22: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
-	17, // 23: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
-	16, // 24: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	28, // 25: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
-	14, // 26: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
-	29, // 27: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
+	18, // 23: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
+	17, // 24: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
+	29, // 25: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
+	15, // 26: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
+	30, // 27: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
 	4,  // 28: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
-	30, // 29: millrace.v1.PythonOptions.env:type_name -> millrace.v1.PythonOptions.EnvEntry
+	31, // 29: millrace.v1.PythonOptions.env:type_name -> millrace.v1.PythonOptions.EnvEntry
 	2,  // 30: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
 	2,  // 31: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	31, // 32: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	22, // 33: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
-	2,  // 34: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	11, // 35: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	21, // 36: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	20, // 37: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	19, // 38: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
-	6,  // 39: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
-	32, // 40: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	32, // 41: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	32, // 42: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	32, // 43: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	32, // 44: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	9,  // 45: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	46, // [46:46] is the sub-list for method output_type
-	46, // [46:46] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	6,  // 32: millrace.v1.CommandOptions.shell:type_name -> millrace.v1.Shell
+	32, // 33: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	23, // 34: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	2,  // 35: millrace.v1.Sink.format:type_name -> millrace.v1.Format
+	12, // 36: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	22, // 37: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	21, // 38: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	20, // 39: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
+	7,  // 40: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
+	33, // 41: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	33, // 42: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	33, // 43: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	33, // 44: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	33, // 45: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	10, // 46: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	47, // [47:47] is the sub-list for method output_type
+	47, // [47:47] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }
@@ -2842,7 +2902,7 @@ func file_millrace_v1_job_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_proto_rawDesc), len(file_millrace_v1_job_proto_rawDesc)),
-			NumEnums:      7,
+			NumEnums:      8,
 			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   0,

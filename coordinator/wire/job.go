@@ -165,9 +165,6 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 	return s
 }
 
-// shell runs the commands that ask for a shell.
-const shell = "/bin/sh"
-
 // planRequires returns the processors that a worker needs to plan a job. Planning binds queries,
 // asks functions for their columns, and looks at the files where programs may run.
 func planRequires(spec *pb.JobSpec) []string {
@@ -191,10 +188,7 @@ func planRequires(spec *pb.JobSpec) []string {
 // program returns the program that a command stage runs. Validation has rejected commands that
 // can't be split.
 func program(s *pb.Stage) string {
-	if s.GetCommandOptions().GetShell() {
-		return shell
-	}
-	argv, err := api.SplitCommand(s.GetCommand())
+	argv, err := api.CommandArgv(s.GetCommand(), s.GetCommandOptions())
 	if err != nil {
 		return s.GetCommand()
 	}

@@ -33,7 +33,7 @@ func TestSettings(t *testing.T) {
 			{Processor: &pb.Stage_Sql{Sql: "x"}},
 			{Processor: &pb.Stage_Sql{Sql: "y"}},
 			{Processor: &pb.Stage_Command{Command: "'my cat' -n"}},
-			{Processor: &pb.Stage_Command{Command: "a | b"}, CommandOptions: &pb.CommandOptions{Shell: true}},
+			{Processor: &pb.Stage_Command{Command: "a | b"}, CommandOptions: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}},
 		},
 	}
 	s := Settings(spec)

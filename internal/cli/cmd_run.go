@@ -237,8 +237,7 @@ func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*
 		r.close()
 		return nil, err
 	}
-	hint := view.CommandHint(job.Spec)
-	r.note(hint, hint != view.InjectionHint)
+	r.note(view.CommandHint(job.Spec), true)
 	return r, nil
 }
 

@@ -35,7 +35,7 @@ func (a *app) makeDryRun(job *newJob, o *runOptions) error {
 		return usage("--dry-run can't show the rest of a saved run: add it to the first command, without --continue")
 	case len(spec.GetStages()) > 1 || api.RunsOf(spec, stage) == api.RunsPerBatch:
 		return usage("--dry-run needs one --command with {}, ::: or --each-line: for other jobs, --explain shows the plan")
-	case stage.GetCommandOptions().GetShell():
+	case api.HasShell(stage.GetCommandOptions()):
 		return usage(`--dry-run can't expand a script, because its values are variables: to see them in place, leave out --shell and write --command "echo 'SCRIPT'"`)
 	}
 	if o.Incremental {

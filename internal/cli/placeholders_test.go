@@ -17,9 +17,20 @@ func TestAwkwardNamesAreJustFiles(t *testing.T) {
 	w.want(w.runProgram("cat {}", "*"), 0, "1\n2\n3\n")
 	w.want(w.runProgram(`cat {} | cmp - '{}' && cat "{/}"`, "--shell", "*"), 0, "1\n2\n3\n")
 	w.want(w.runProgram("echo x", ":::", "-rf", "-5"), 0, "x ./-rf\nx -5\n")
-	w.want(w.runProgram("sh -c 'echo {}'", "-q", ":::", "a"), 0, "a\n", "can run commands")
+	w.want(w.runProgram(`bash -o pipefail -c 'cat "{}" | cat'`, "*"), 0, "1\n2\n3\n")
 	w.want(w.runProgram("echo {#} {.}", "*"), 0, "1 ./-rf\n2 a b;$(x)\n")
 	w.want(w.runProgram("xargs -I {{}} echo '<{{}}>'", "a*"), 0, "<3>\n")
+}
+
+func TestShellBashHasPipefail(t *testing.T) {
+	w := newWorld(t, map[string]string{"job.yaml": `
+source: {lists: [{values: [a]}]}
+stages: [{command: "[[ -o pipefail ]] && echo {}", command_options: {shell: bash}}]`})
+	w.want(w.run("", "run", "-q", "job.yaml"), 0, "a\n")
+	w.want(w.runProgram("false | echo {}", "--shell", ":::", "a"), 0, "a\n")
+	w.want(w.runProgram("false | echo {}", "--shell=bash", ":::", "a"), 1, "", "status 1")
+	w.want(w.runProgram("[[ {} -eq 1 ]] && echo {}", "--shell=bash", ":::", "1", "x[$(echo)]"), 1, "1\n", "arithmetic")
+	w.want(w.runProgram("echo", "--shell=fish", ":::", "a"), 2, "", "neither sh nor bash")
 }
 
 func TestAFileIsSetAsideAsAWhole(t *testing.T) {

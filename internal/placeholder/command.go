@@ -3,29 +3,25 @@ package placeholder
 import (
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 )
 
-// Shell runs the commands that ask for a shell.
-const Shell = "/bin/sh"
-
 // Command is a command line with placeholders.
 type Command struct {
 	words []word
-	shell bool // the only word is a script
+	// parser is a program that parses values as shell code, such as eval or ssh. It is empty if there is none.
+	parser string
+	// shells get values as parameters.
+	shells []string
 }
 
-// New parses a program and its arguments. With shell, the last of argv is a script for Shell. A command
-// without placeholders gets {} at its end. The error continues a sentence about the command.
-func New(argv []string, shell bool, names Names) (*Command, error) {
+// New parses a program and its arguments. A command without placeholders gets {} at its end. With shell,
+// that is the end of the last argument, which is a script. The error continues a sentence about the command.
+func New(argv []string, shell bool, names Names) (_ *Command, err error) {
 	if len(argv) == 0 {
 		return nil, errors.New("is empty")
-	}
-	if shell {
-		return newScript(argv[len(argv)-1], names)
 	}
 	c := &Command{}
 	for _, text := range argv {
@@ -34,8 +30,15 @@ func New(argv []string, shell bool, names Names) (*Command, error) {
 	if c.words[0].rest != argv[0] {
 		return nil, ErrFirstWord
 	}
-	if !slices.ContainsFunc(c.words, func(w word) bool { return len(w.holes) > 0 }) {
+	if last := len(argv) - 1; shell {
+		if c.words[last], err = withPlaceholder(argv[last], names); err != nil {
+			return nil, err
+		}
+	} else if !slices.ContainsFunc(c.words, func(w word) bool { return len(w.holes) > 0 }) {
 		c.words = append(c.words, names.parse("{}"))
+	}
+	if err := c.findScripts(); err != nil {
+		return nil, err
 	}
 	return c, nil
 }
@@ -52,27 +55,24 @@ func (c *Command) Uses(column int) bool {
 
 // Argv returns the program and its arguments for one run. The error is the fault of a value.
 func (c *Command) Argv(v Values) (argv []string, err error) {
-	if c.shell {
-		argv, err = c.shellArgv(v)
-	} else {
-		argv = c.plainArgv(v)
+	if err := c.check(v); err != nil {
+		return nil, err
 	}
-	if slices.ContainsFunc(argv, func(arg string) bool { return strings.ContainsRune(arg, 0) }) {
-		return nil, errors.New("a value has a NUL byte, which no argument can hold")
+	for _, w := range slices.Backward(c.words) { // a script's values go among the words after it
+		switch {
+		case w.shell != "":
+			argv = w.scriptArgv(v, argv)
+		case w.isAlone():
+			argv = slices.Insert(argv, 0, w.holes[0].values(v)...)
+		default:
+			argv = slices.Insert(argv, 0, w.fill(func(h hole) string { return strings.Join(h.values(v), " ") }))
+		}
 	}
-	return argv, err
+	return argv, nil
 }
 
-func (c *Command) plainArgv(v Values) (argv []string) {
-	for _, w := range c.words {
-		if alone := len(w.holes) == 1 && w.holes[0].before+w.rest == ""; alone {
-			argv = append(argv, w.holes[0].values(v)...)
-			continue
-		}
-		argv = append(argv, w.fill(func(h hole) string { return strings.Join(h.values(v), " ") }))
-	}
-	return argv
-}
+// isAlone reports whether a word is one placeholder and nothing else.
+func (w word) isAlone() bool { return len(w.holes) == 1 && w.holes[0].before+w.rest == "" }
 
 // Describe returns the values of one run, for messages.
 func (v Values) Describe() string {
@@ -85,28 +85,32 @@ func (v Values) Describe() string {
 	return strings.Join(texts, " ")
 }
 
-var integer = regexp.MustCompile(`^[-+]?[0-9]+$`)
-
-// shellArgv passes the values as positional parameters. The script first moves them to variables, because
-// its functions have their own parameters. ${v+"$v"} is one word both inside and outside double quotes.
-func (c *Command) shellArgv(v Values) (argv []string, err error) {
+// scriptArgv returns a script and its arguments: $0, the values, and the rest of its own arguments.
+//
+// The script first moves the values to variables, because its functions have their own parameters.
+// ${v+"$v"} is one word both inside and outside double quotes. Each value travels behind an underscore, so
+// that a program around the shell, such as find, can't take it for its own syntax.
+func (w word) scriptArgv(v Values, own []string) []string {
 	var values []string
 	var prologue strings.Builder
-	script := c.words[0].fill(func(h hole) string {
+	script := w.fill(func(h hole) string {
 		var references []string
 		for _, value := range h.values(v) {
-			values = append(values, value)
+			values = append(values, "_"+value)
 			name := "_millrace" + strconv.Itoa(len(values))
-			fmt.Fprintf(&prologue, "%s=${%d}; ", name, len(values))
-			if !h.integer {
+			fmt.Fprintf(&prologue, "%s=${%d#_}; ", name, len(values))
+			if h.integer {
+				references = append(references, "${"+name+"}")
+			} else {
 				references = append(references, "${"+name+`+"$`+name+`"}`)
-				continue
-			}
-			if references = append(references, "${"+name+"}"); !integer.MatchString(value) {
-				err = fmt.Errorf("%s inside $((…)) needs an integer, and not %.100q", h.text, value)
 			}
 		}
 		return strings.Join(references, " ")
 	})
-	return append([]string{Shell, "-c", prologue.String() + "set --; " + script, Shell}, values...), err
+	name := w.shell
+	if len(own) > 0 && own[0] != ";" { // a semicolon ends find's -exec
+		name, own = own[0], own[1:]
+	}
+	fmt.Fprintf(&prologue, "shift %d; ", len(values))
+	return slices.Concat([]string{prologue.String() + script, name}, values, own)
 }

@@ -1,5 +1,5 @@
 // Package placeholder puts a record's values into a command line, in place of {}, {1}, {name} and
-// their like. A value never chooses the program, and never becomes the text of a shell script. The
+// their like. A value never chooses the program, and never becomes the syntax of a shell script. The
 // package doesn't decide which commands have placeholders, or where the values come from.
 package placeholder
 
@@ -78,6 +78,7 @@ var braces = regexp.MustCompile(`\{[^{}]*\}`)
 type word struct {
 	holes []hole
 	rest  string // the literal text after the last placeholder
+	shell string // the program that runs the word as a script; empty for other words
 }
 
 // parse finds the placeholders of a text. A second pair of braces makes a placeholder literal.
@@ -201,3 +202,6 @@ func partOf(path, part string) string {
 // DryRun is a word in the command with which --dry-run prints commands. That command opens no file, so it
 // gets an object's URL, and no copy is made.
 const DryRun = "millrace-dry-run"
+
+// dryRunWords is the number of words before the printed command: sh, -c, a script and DryRun.
+const dryRunWords = 4

@@ -7,6 +7,9 @@ import (
 )
 
 func argvOf(argv []string, shell bool, names Names, v Values) ([]string, error) {
+	if shell {
+		argv = []string{"/bin/sh", "-c", argv[0]}
+	}
 	c, err := New(argv, shell, names)
 	if err != nil {
 		return nil, err
@@ -56,7 +59,7 @@ func TestValuesAreNeverScriptText(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", script, err)
 		}
-		for _, shell := range []string{Shell, "bash"} {
+		for _, shell := range []string{"/bin/sh", "bash"} {
 			if _, err := exec.LookPath(shell); err != nil {
 				continue
 			}

@@ -17,19 +17,27 @@ var (
 // ErrNoPlace is the error for a script without placeholders, to which no value can be appended.
 var ErrNoPlace = errors.New("has no place for the value at its end: write {} where the value belongs")
 
-// newScript parses a shell script, and changes its quotes so that a variable expands at each placeholder.
-func newScript(text string, names Names) (*Command, error) {
+// withPlaceholder returns a script that has a placeholder, at its end if it had none.
+func withPlaceholder(text string, names Names) (word, error) {
 	w := names.parse(text)
 	if len(w.holes) == 0 {
 		text = strings.TrimSpace(text)
 		var q quoting
 		if q.read(text); len(q.open) > 0 || beforeCommand.MatchString(text) {
-			return nil, ErrNoPlace
+			return w, ErrNoPlace
 		}
 		w = names.parse(text + " {}")
 	}
+	if w.isAlone() {
+		return w, ErrFirstWord
+	}
+	return w, nil
+}
+
+// newScript changes the quotes of a shell's script, so that a variable expands at each placeholder.
+func newScript(w word, shell string) (word, error) {
 	if inFirstWord.MatchString(w.holes[0].before) {
-		return nil, ErrFirstWord
+		return w, ErrFirstWord
 	}
 	var q quoting
 	reopen := ""
@@ -38,24 +46,27 @@ func newScript(text string, names Names) (*Command, error) {
 		h.before, reopen = reopen+h.before, ""
 		switch {
 		case q.in(literalDocument):
-			return nil, errors.New("has a placeholder in a quoted here-document: write <<EOF instead of <<'EOF'")
+			return w, errors.New("has a placeholder in a quoted here-document: write <<EOF instead of <<'EOF'")
 		case q.in(single): // the double quotes keep several values in one word
 			h.before, reopen = h.before+`'"`, `"'`
+		case q.in(dollarSingle):
+			h.before, reopen = h.before+`'"`, `"$'`
 		case escaping:
 			h.before += `\`
 		}
 		h.integer = q.inArithmetic()
 		w.holes[i] = h
 	}
-	w.rest = reopen + w.rest
-	return &Command{words: []word{w}, shell: true}, nil
+	w.rest, w.shell = reopen+w.rest, shell
+	return w, nil
 }
 
 // construct is a part of a script with its own rules for quotes.
 type construct int
 
 const (
-	single construct = iota
+	single       construct = iota
+	dollarSingle           // bash's $'…'
 	double
 	backquotes
 	substitution // $(…)
@@ -111,18 +122,23 @@ func (q *quoting) inArithmetic() bool {
 func (q *quoting) read(text string) (escaping bool) {
 	at := 0
 	for at < len(text) {
-		c := text[at]
-		at += q.token(text[at:])
-		q.inWord = strings.IndexByte(" \t\n;&|(", c) < 0
+		at += q.advance(text[at:])
 	}
 	q.inWord = true
 	return at > len(text)
 }
 
+// advance is token, and also notes whether a word has begun.
+func (q *quoting) advance(text string) int {
+	n := q.token(text)
+	q.inWord = strings.IndexByte(" \t\n;&|(", text[0]) < 0
+	return n
+}
+
 // token reads the start of a text, and returns how many bytes it has used.
 func (q *quoting) token(text string) int {
 	switch c := text[0]; {
-	case q.in(single):
+	case q.in(single), q.in(dollarSingle) && c != '\\':
 		if c == '\'' {
 			q.pop()
 		}
@@ -155,6 +171,9 @@ func (q *quoting) unquoted(text string) int {
 	switch c := text[0]; {
 	case c == '\'':
 		q.push(single)
+	case strings.HasPrefix(text, "$'"):
+		q.push(dollarSingle)
+		return 2
 	case c == '#' && !q.inWord:
 		q.push(comment)
 	case strings.HasPrefix(text, "(("): // arithmetic if the shell is bash

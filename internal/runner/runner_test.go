@@ -20,7 +20,7 @@ func runScript(ctx context.Context, t *testing.T, script string, observe func(*p
 	t.Helper()
 	spec := &pb.JobSpec{
 		Source: &pb.Source{Records: []string{"a"}},
-		Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: script}, CommandOptions: &pb.CommandOptions{Shell: true}}},
+		Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: script}, CommandOptions: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}},
 	}
 	var result strings.Builder
 	var events []*pb.Event

@@ -311,7 +311,7 @@ func (u *uploadList) addProgramFile(path string) error {
 
 // commandWords splits a stage's command into words.
 func commandWords(stage *pb.Stage) []string {
-	if !stage.GetCommandOptions().GetShell() {
+	if !api.HasShell(stage.GetCommandOptions()) {
 		words, _ := api.SplitCommand(stage.GetCommand()) // api.Check reports a malformed command
 		return words
 	}

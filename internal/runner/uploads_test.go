@@ -19,7 +19,9 @@ func TestProgramsOfACommand(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for command, shell := range map[string]bool{"./run -f './rules' ./made other /bin/sh ./run": false, "cat | ./run >./made; (./rules)": true} {
+	for command, shell := range map[string]pb.Shell{
+		"./run -f './rules' ./made other /bin/sh ./run": pb.Shell_SHELL_UNSPECIFIED, "cat | ./run >./made; (./rules)": pb.Shell_SHELL_SH,
+	} {
 		u := newUploadList(folder)
 		stage := &pb.Stage{Processor: &pb.Stage_Command{Command: command}, CommandOptions: &pb.CommandOptions{Shell: shell}}
 		if err := u.addPrograms(stage); err != nil {

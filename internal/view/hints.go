@@ -16,8 +16,6 @@ var (
 	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
 	// ownBraces matches a {} that is probably meant for the program itself.
 	ownBraces = regexp.MustCompile(`(\bxargs\b.* -[Ii] ?['"]?|\s-exec(dir)?\s.*[^{]|\s(=|//)\s+)\{\}`)
-	// innerScript matches a placeholder inside the script of a shell that the command starts.
-	innerScript = regexp.MustCompile(`\b(ba|da|z)?sh -\w*c +('[^']*[^'{$]|"[^"]*[^"{$])\{\w*[/.]*\}`)
 	// unsupported matches the placeholders of GNU parallel that Millrace lacks.
 	unsupported = regexp.MustCompile(`\{%\}|\{=.*=\}`)
 	// readsOneLine matches a script that reads one line into a variable, and then uses a variable.
@@ -39,7 +37,7 @@ func CommandHint(spec *pb.JobSpec) string {
 		if spec.GetFollow() != nil && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrep.MatchString(line) {
 			return "grep exits with 1 if nothing in a batch matches, which makes its records bad: add --ok-exit 0,1"
 		}
-		if stage.GetCommandOptions().GetShell() {
+		if api.HasShell(stage.GetCommandOptions()) {
 			continue
 		}
 		words, _ := api.SplitCommand(line)
@@ -53,9 +51,6 @@ func CommandHint(spec *pb.JobSpec) string {
 	return ""
 }
 
-// InjectionHint is the one CommandHint that is about safety.
-const InjectionHint = "a value becomes part of the inner shell's script, where it can run commands: use --shell instead of sh -c"
-
 // runsHint describes a likely mistake about placeholders, or about how often a command runs.
 func runsHint(line string, runs api.Runs) string {
 	switch {
@@ -64,8 +59,6 @@ func runsHint(line string, runs api.Runs) string {
 	case runs == api.RunsPerBatch:
 	case ownBraces.MatchString(line):
 		return "{} is replaced before the program starts, and standard input is empty: write {{}} for braces that the program should get"
-	case innerScript.MatchString(line):
-		return InjectionHint
 	case unsupported.MatchString(line):
 		return unsupported.FindString(line) + " is not replaced: the placeholders are {}, {.}, {/}, {//}, {/.}, {#}, {1} and {name}"
 	}

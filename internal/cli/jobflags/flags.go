@@ -179,6 +179,19 @@ func (f *Flags) pairs(name, path, usage string) *jobFlag {
 	})
 }
 
+// parseShell parses the value of --shell: a shell's name, true or false.
+func parseShell(s string) (protoreflect.EnumNumber, error) {
+	switch on, err := strconv.ParseBool(s); {
+	case s == "bash":
+		return pb.Shell_SHELL_BASH.Number(), nil
+	case s == "sh" || on:
+		return pb.Shell_SHELL_SH.Number(), nil
+	case err != nil:
+		return 0, fmt.Errorf(`%q is neither sh nor bash: for another shell, write --command "zsh -c 'SCRIPT'"`, s)
+	}
+	return pb.Shell_SHELL_UNSPECIFIED.Number(), nil
+}
+
 // parseStatuses parses a list of exit statuses, such as "0,1".
 func parseStatuses(s string) ([]any, error) {
 	var all []any

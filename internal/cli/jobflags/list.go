@@ -180,7 +180,8 @@ func (f *Flags) command() {
 	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format", "parquet", "files").inStages(mapperStages)
 	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default lines)", "parquet", "files").inStages(commandStages)
 	flag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", parseStatuses).inStages(commandStages)
-	f.field("shell", "stages[].command_options.shell", "run the command with /bin/sh -c, for pipes, redirection and variables").inStages(commandStages)
+	flag(f, "shell", "stages[].command_options.shell", "bool", "run the command with /bin/sh, for pipes, redirection and variables; --shell=bash uses bash with pipefail", parseShell).inStages(commandStages)
+	f.cmd.Flags().Lookup("shell").NoOptDefVal = "true"
 	f.field("warm", "stages[].command_options.warm", "reuse one process for many batches; it must read and write Arrow").inStages(commandStages)
 	f.field("env", "stages[].command_options.env", "set an environment variable for the program or Python function (repeatable)").apply = setEnv
 }

@@ -28,7 +28,7 @@ func shellCommand(text string) (string, error) {
 // with `cat` as their command.
 func mapReduceStages(spec *pb.JobSpec) []*pb.Stage {
 	stage := func(name string, exchange pb.Exchange) *pb.Stage {
-		return &pb.Stage{Name: name, Exchange: exchange, Processor: &pb.Stage_Command{Command: "cat"}, CommandOptions: &pb.CommandOptions{Shell: true}}
+		return &pb.Stage{Name: name, Exchange: exchange, Processor: &pb.Stage_Command{Command: "cat"}, CommandOptions: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}
 	}
 	if len(spec.GetStages()) != 2 {
 		spec.Stages = []*pb.Stage{stage("mapper", pb.Exchange_EXCHANGE_UNSPECIFIED), stage("reducer", pb.Exchange_EXCHANGE_SORT)}

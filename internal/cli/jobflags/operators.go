@@ -22,7 +22,7 @@ func checkOperators(list string, stages []*pb.Stage) (faults api.Faults) {
 		at := fmt.Sprintf("%s[%d]", list, i)
 		faults = append(faults, checkOperators(at+".repeat.stages", stage.GetRepeat().GetStages())...)
 		operator := shellOperator.FindString(quotedText.ReplaceAllString(stage.GetCommand(), " "))
-		if operator != "" && !stage.GetCommandOptions().GetShell() {
+		if operator != "" && !api.HasShell(stage.GetCommandOptions()) {
 			faults = append(faults, api.Fault{
 				Path: at + ".command", Problem: fmt.Sprintf("has the shell operator %.10q", operator),
 				Meant: "add " + at + ".command_options.shell to run it in a shell, or quote the operator to pass it to the program",

@@ -82,10 +82,7 @@ func argvOf(s *pb.Stage, each bool) ([]string, error) {
 	if !each {
 		line = placeholder.Unescape(line)
 	}
-	if s.GetCommandOptions().GetShell() {
-		return []string{"/bin/sh", "-c", line}, nil
-	}
-	return api.SplitCommand(line)
+	return api.CommandArgv(line, s.GetCommandOptions())
 }
 
 // rewriteCSV adds steps that make uniform CSV of files that differ or have a preamble. The values keep

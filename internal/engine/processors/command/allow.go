@@ -23,13 +23,10 @@ type Allowed []string
 
 // Program returns the program of a step, as its job spells it: the first argument, or the shell.
 func Program(step *pb.CommandStep) string {
-	if step.GetOptions().GetShell() {
-		return "/bin/sh"
+	if argv := argvOf(step); len(argv) > 0 {
+		return argv[0]
 	}
-	if len(step.GetArgv()) == 0 {
-		return ""
-	}
-	return step.GetArgv()[0]
+	return ""
 }
 
 // Processors returns the processor names that the worker announces for these programs.

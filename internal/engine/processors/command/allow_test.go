@@ -40,7 +40,10 @@ func TestAllowed(t *testing.T) {
 		{nil, "true", false, "", "allows none"},
 		{Allowed{Any}, "anything", true, "LD_PRELOAD", ""},
 	} {
-		step := &pb.CommandStep{Argv: strings.Fields(c.argv), Options: &pb.CommandOptions{Shell: c.shell}}
+		step := &pb.CommandStep{Argv: strings.Fields(c.argv), Options: &pb.CommandOptions{}}
+		if c.shell {
+			step.Options.Shell = pb.Shell_SHELL_SH
+		}
 		if c.env != "" {
 			step.Options.Env = map[string]string{c.env: "x"}
 		}

@@ -56,7 +56,7 @@ func newFort(t *testing.T) fort {
 // run runs a script as a job would.
 func (f fort) run(t *testing.T, script string) (string, error) {
 	t.Helper()
-	s := New(&pb.CommandStep{Argv: []string{strings.ReplaceAll(script, "@", f.dir)}, Options: &pb.CommandOptions{Shell: true}}, f.Box)
+	s := New(&pb.CommandStep{Argv: []string{strings.ReplaceAll(script, "@", f.dir)}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
 	defer s.Close()
 	return run(t, s, texts("a\n"))
 }
@@ -94,7 +94,7 @@ func TestVariablesInTheSandbox(t *testing.T) {
 		"LD_TRACE_LOADED_OBJECTS": {"1", func(out string) bool { return strings.Contains(out, "libc.so") && !strings.Contains(out, "libcap") }}, // with which bwrap is linked
 		"OWN":                     {"a=b\n'c' " + strings.Repeat("long ", 20_000), func(out string) bool { return strings.HasPrefix(out, "a=b\n'c' long") && len(out) > 100_000 }},
 	} {
-		s := New(&pb.CommandStep{Argv: []string{`echo "$OWN"`}, Options: &pb.CommandOptions{Shell: true, Env: map[string]string{name: test.value}}}, f.Box)
+		s := New(&pb.CommandStep{Argv: []string{`echo "$OWN"`}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH, Env: map[string]string{name: test.value}}}, f.Box)
 		if out, err := run(t, s, texts("")); err != nil || !test.right(out) {
 			t.Errorf("%s: got %.200q, %v", name, out, err)
 		}
@@ -160,7 +160,7 @@ func TestNothingIsLeftInASandbox(t *testing.T) {
 		s := New(&pb.CommandStep{Argv: []string{`
 			mkfifo ` + mark + `
 			(exec 3<>` + mark + `; env -i setsid sh -c 'trap "" TERM HUP; sleep 1000 >/dev/null 2>&1' >/dev/null 2>&1) &
-			` + end}, Options: &pb.CommandOptions{Shell: true}}, f.Box)
+			` + end}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
 		_ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: func(string) { cancel() }})
 		cancel()
 		s.Close()
@@ -204,7 +204,7 @@ func TestAProgramThatTakesTooMuch(t *testing.T) {
 	} {
 		a := newAttempt(t)
 		a.MemoryBytes = c.memory
-		s := New(&pb.CommandStep{Argv: []string{c.script}, Options: &pb.CommandOptions{Shell: true}}, b)
+		s := New(&pb.CommandStep{Argv: []string{c.script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, b)
 		f := failure(t, s.Run(t.Context(), &a.Attempt, texts("a\n"), &sink{}), c.class)
 		if !strings.Contains(f.GetMessage(), c.said) {
 			t.Errorf("%s: %s", c.script, f.GetMessage())

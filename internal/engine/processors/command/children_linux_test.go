@@ -69,7 +69,7 @@ func TestChildrenLeftBehindAreKilled(t *testing.T) {
 	var left []watched
 	dir := t.TempDir()
 	s := New(&pb.CommandStep{Argv: []string{family + `until [ -e "$DIR/go" ]; do sleep 0.01; done`},
-		Options: &pb.CommandOptions{Shell: true, Env: map[string]string{"DIR": dir}}}, nil)
+		Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH, Env: map[string]string{"DIR": dir}}}, nil)
 	defer s.Close()
 	out := &lineSink{line: func(line string) {
 		if left = append(left, watch(t, line)); len(left) == len(members) {

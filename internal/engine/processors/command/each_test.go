@@ -13,7 +13,7 @@ import (
 // runEach runs a script for each line of a text, as one batch.
 func runEach(t *testing.T, a *attempt, rules processor.CallRules, script, lines string) (string, processor.CallReport) {
 	t.Helper()
-	s := New(&pb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: true}, Each: true}, nil)
+	s := New(&pb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: true}, nil)
 	defer s.Close()
 	rules.MayStop = true
 	a.Calls = processor.NewCalls(rules)

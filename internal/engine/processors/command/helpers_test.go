@@ -139,7 +139,7 @@ func shell(t *testing.T, options *pb.CommandOptions, script string) processor.St
 	if options == nil {
 		options = &pb.CommandOptions{}
 	}
-	options.Shell = true
+	options.Shell = pb.Shell_SHELL_SH
 	return step(t, options, script)
 }
 

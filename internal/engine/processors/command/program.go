@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
@@ -35,13 +36,10 @@ type program struct {
 }
 
 func newProgram(step *pb.CommandStep, in *box.Box) *program {
-	p := &program{step: step, box: in, argv: step.GetArgv()}
-	if step.GetOptions().GetShell() && !isShell(p.argv) {
-		p.argv = []string{"/bin/sh", "-c", strings.Join(p.argv, " ")}
-	}
+	p := &program{step: step, box: in, argv: argvOf(step)}
 	line := strings.Join(p.argv, " ")
-	if isShell(p.argv) {
-		line = p.argv[2]
+	if api.HasShell(step.GetOptions()) && len(p.argv) > 0 {
+		line = p.argv[len(p.argv)-1]
 	}
 	p.name = fmt.Sprintf("the command %q", shorten(line))
 	p.find = sync.OnceValues(func() (string, error) { return lookUp(p.argv) })
@@ -49,9 +47,13 @@ func newProgram(step *pb.CommandStep, in *box.Box) *program {
 	return p
 }
 
-// isShell reports whether a command line already starts the shell.
-func isShell(argv []string) bool {
-	return len(argv) == 3 && argv[0] == "/bin/sh" && argv[1] == "-c"
+// argvOf returns a step's program and arguments. With a shell, the step's last argument is the script.
+func argvOf(step *pb.CommandStep) []string {
+	argv := step.GetArgv()
+	if api.HasShell(step.GetOptions()) && len(argv) > 0 {
+		argv, _ = api.CommandArgv(argv[len(argv)-1], step.GetOptions())
+	}
+	return argv
 }
 
 func shorten(text string) string {
@@ -156,7 +158,7 @@ func (p *program) exitFailure(proc *process) error {
 		return processor.Unable("%s can't be run: %s", p.name, carriageReturn)
 	}
 	class, hint := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, ""
-	if problem, known := shellStatuses[code]; known && p.step.GetOptions().GetShell() {
+	if problem, known := shellStatuses[code]; known && api.HasShell(p.step.GetOptions()) {
 		class, hint = pb.OutcomeClass_OUTCOME_CLASS_UNABLE, problem
 	}
 	if proc.lacksProcesses {

@@ -13,7 +13,7 @@ import (
 // cancelWhenReady runs a script, and cancels it when it writes to standard error.
 func cancelWhenReady(t *testing.T, in *box.Box, each bool, script string) {
 	t.Helper()
-	s := New(&pb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: true}, Each: each}, in)
+	s := New(&pb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: each}, in)
 	defer s.Close()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()

@@ -1,0 +1,77 @@
+package placeholder
+
+import (
+	"errors"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"unicode"
+)
+
+// expansion is a pattern for the syntax with which a shell can start a command inside a word.
+const expansion = "(`|\\$[^\\d ]|[<>]\\()"
+
+var (
+	integer = regexp.MustCompile(`^[-+]?[0-9]+$`)
+	// codeInIndex matches x[$(…)]. Bash, ksh and zsh run it wherever they expect a number or a variable's name.
+	codeInIndex = regexp.MustCompile(`(?s)\w\[.*` + expansion)
+	// codeInArray matches ($(…)), which bash's declare and local run.
+	codeInArray = regexp.MustCompile(`(?s)^(\w+\+?=)?\(.*` + expansion + `.*\)$`)
+	// startOfIndex matches the end of a text that a value could continue to x[$(…)].
+	startOfIndex = regexp.MustCompile(`(\w\[?)["']*$`)
+)
+
+// check returns an error for a value that the command can't get safely.
+func (c *Command) check(v Values) error {
+	var joined strings.Builder // a script may put values together
+	hasCode := false
+	for _, w := range c.words {
+		for _, h := range w.holes {
+			if found := startOfIndex.FindStringSubmatch(h.before); found != nil {
+				joined.WriteString(found[1])
+			}
+			for _, value := range h.values(v) {
+				if err := c.checkValue(h, value); err != nil {
+					return err
+				}
+				joined.WriteString(value)
+				hasCode = hasCode || codeInArray.MatchString(value)
+			}
+		}
+	}
+	if len(c.shells) > 0 && (hasCode || codeInIndex.MatchString(joined.String())) && slices.ContainsFunc(c.shells, hasArrays) {
+		return fmt.Errorf("the shell could run %.100q as code, as bash does in arithmetic: use dash -c, or no shell", v.Describe())
+	}
+	return nil
+}
+
+func (c *Command) checkValue(h hole, value string) error {
+	switch {
+	case strings.ContainsRune(value, 0):
+		return errors.New("a value has a NUL byte, which no argument can hold")
+	case h.integer && !integer.MatchString(value):
+		return fmt.Errorf("%s inside $((…)) needs an integer, and not %.100q", h.text, value)
+	case c.parser != "" && strings.ContainsFunc(value, isSyntax):
+		return fmt.Errorf(`%s could run %.100q as code, so a value may have only letters, digits and %s there: `+
+			`pass it on standard input, or to a local shell as in sh -c 'cat "$1"' sh {}`, c.parser, value, plainPunctuation)
+	}
+	return nil
+}
+
+// plainPunctuation means the same to a shell with and without quotes.
+const plainPunctuation = "_./:=,@%+-"
+
+func isSyntax(c rune) bool {
+	return !unicode.In(c, unicode.Letter, unicode.Mark, unicode.Digit) && !strings.ContainsRune(plainPunctuation, c)
+}
+
+// hasArrays reports whether a shell of this machine may have arrays. On many systems, sh is bash.
+func hasArrays(shell string) bool {
+	if found, err := exec.LookPath(shell); err == nil {
+		shell, _ = filepath.EvalSymlinks(found)
+	}
+	return !slices.Contains([]string{"dash", "ash", "busybox"}, filepath.Base(shell))
+}

@@ -1,0 +1,200 @@
+package placeholder
+
+import (
+	"path"
+	"slices"
+	"strings"
+)
+
+// This file finds the programs in a command that take shell code as arguments. It reads outlines: words
+// in which these marks stand for the texts that are known only when the command runs.
+const (
+	valueMark    = "\x00" // a placeholder
+	derivedMark  = "\x01" // a text that a script may have made of a value
+	variableMark = "\x02" // a script's variable
+)
+
+// outline returns a word with marks for its placeholders.
+func (w word) outline() string {
+	return w.fill(func(h hole) string {
+		if h.column == number {
+			return "1"
+		}
+		return valueMark
+	})
+}
+
+func hasValue(outline string) bool { return strings.ContainsAny(outline, valueMark+derivedMark) }
+
+// isShell reports whether a program has the syntax of sh.
+func isShell(program string) bool {
+	switch strings.TrimRight(strings.TrimSuffix(path.Base(program), "-static"), "0123456789.-") {
+	case "sh", "ash", "dash", "bash", "rbash", "zsh", "ksh", "lksh", "mksh", "oksh", "pdksh", "posh", "yash", "hush":
+		return true
+	}
+	return false
+}
+
+// startsNothing reports whether a program is known to take the name of a shell as mere text.
+func startsNothing(program string) bool {
+	return slices.Contains([]string{"echo", "printf", "grep", "egrep", "fgrep", "zgrep", "rg", "which"}, path.Base(program))
+}
+
+// shellOptions returns the letters of a shell's options, and the index of the first argument after them.
+func shellOptions(args []string) (letters string, operand int) {
+	for ; operand < len(args); operand++ {
+		switch arg := args[operand]; {
+		case arg == "-" || arg == "--":
+			return letters, operand + 1
+		case arg == "--rcfile" || arg == "--init-file" || arg == "--emulate":
+			operand++
+		case strings.HasPrefix(arg, "--"):
+		case strings.HasPrefix(arg, "-o") && len(arg) > len("-oeuxc"): // zsh and ksh accept -opipefail
+		case strings.HasPrefix(arg, "-") || strings.HasPrefix(arg, "+"):
+			letters += arg[1:]
+			operand += strings.Count(strings.ToLower(arg), "o") // each takes a name
+		default:
+			return letters, operand
+		}
+	}
+	return letters, len(args)
+}
+
+// scriptIndex returns the index of the script in a command such as sh -c SCRIPT; 0 for other commands.
+func scriptIndex(command []string) int {
+	if isShell(command[0]) {
+		if letters, at := shellOptions(command[1:]); strings.Contains(letters, "c") && at+1 < len(command) {
+			return at + 1
+		}
+	}
+	return 0
+}
+
+// readsCode reports whether a command runs its standard input as shell code.
+func readsCode(command []string) bool {
+	if isShell(command[0]) {
+		letters, at := shellOptions(command[1:])
+		return strings.Contains(letters, "s") || at+1 == len(command) || command[at+1] == "/dev/stdin"
+	}
+	return path.Base(command[0]) == "ssh" && len(remoteCommand(command[1:])) == 0
+}
+
+// codeOf returns the arguments of a command that are parsed as shell code. A name that is also a common
+// argument counts only if it is the first word.
+func codeOf(command []string, first bool) []string {
+	if at := scriptIndex(command); at > 0 {
+		return command[at : at+1]
+	}
+	switch args := command[1:]; path.Base(command[0]) {
+	case "eval", "trap", "alias", "watch", "parallel":
+		if first {
+			return args
+		}
+	case "ssh", "rsh":
+		return remoteCommand(args)
+	case "sg", "tmux", "pdsh", "clush":
+		return args
+	case "su", "runuser", "script", "csh", "tcsh", "fish":
+		return optionValue(args, "c", "--command")
+	case "flock":
+		if rest := operands(args, "wE", "--timeout", "--wait", "--conflict-exit-code"); len(rest) > 1 && isOption(rest[1]) {
+			return rest[2:] // only -c can follow the file
+		}
+	case "env":
+		return optionValue(args[:len(args)-len(operands(args, "uCS", "--unset", "--chdir", "--split-string"))], "S", "--split-string")
+	case "sbatch":
+		return optionValue(args, "", "--wrap")
+	}
+	return nil
+}
+
+func isOption(arg string) bool { return strings.HasPrefix(arg, "-") }
+
+// operands returns the arguments after the leading options. The given options take a value.
+func operands(args []string, letters string, long ...string) []string {
+	for len(args) > 0 && isOption(args[0]) {
+		takesNext := strings.IndexAny(args[0], letters) == len(args[0])-1 || slices.Contains(long, args[0])
+		if args = args[1:]; takesNext && len(args) > 0 {
+			args = args[1:]
+		}
+	}
+	return args
+}
+
+// remoteCommand returns the arguments of ssh that follow the host.
+func remoteCommand(args []string) []string {
+	rest := operands(args, "BbcDEeFIiJLlmOoPpQRSWw")
+	return rest[min(1, len(rest)):]
+}
+
+// optionValue returns the value of an option, which is attached to it or follows it.
+func optionValue(args []string, letter, long string) []string {
+	for i, arg := range args {
+		value, found := strings.CutPrefix(arg, long)
+		if letter != "" && isOption(arg) && !isOption(arg[1:]) {
+			_, value, found = strings.Cut(arg, letter)
+		}
+		if found && value != "" {
+			return []string{strings.TrimPrefix(value, "=")}
+		} else if found {
+			return args[i+1 : min(i+2, len(args))]
+		}
+	}
+	return nil
+}
+
+// findScripts prepares the scripts of the shells that the command starts. Any word may start a program,
+// because there is no complete list of the programs that start others, such as env, timeout and docker.
+func (c *Command) findScripts() (err error) {
+	var outlines []string
+	for _, w := range c.words {
+		outlines = append(outlines, w.outline())
+	}
+	first := slices.Index(outlines[:min(len(outlines), dryRunWords)], DryRun) + 1
+	for i := first; i < len(outlines) && c.parser == "" && !startsNothing(outlines[first]); i++ {
+		at := i + scriptIndex(outlines[i:])
+		// Values follow $0, so they can't be passed if xargs appends it.
+		lacksName := at == len(outlines)-1 && slices.ContainsFunc(outlines[:i], func(o string) bool { return path.Base(o) == "xargs" })
+		if at == i || lacksName || len(c.words[at].holes) == 0 || outlines[at] == valueMark {
+			c.inspect(outlines[i:], i == first)
+			continue
+		}
+		if c.words[at], err = newScript(c.words[at], outlines[i]); err != nil {
+			return err
+		}
+		c.noteShell(outlines[i], i == first)
+		c.inspectScript(outlines[at])
+		i = at
+	}
+	return nil
+}
+
+// inspectScript notes the programs of a script that could run a value.
+func (c *Command) inspectScript(outline string) {
+	for _, command := range commandsOf(outline) {
+		for i := 0; i < len(command) && !startsNothing(command[0]); i++ {
+			if c.inspect(command[i:], i == 0); readsCode(command[i:]) {
+				c.parser = command[i]
+			}
+		}
+	}
+}
+
+// inspect notes whether the first word of a command is a program that could run a value.
+func (c *Command) inspect(command []string, first bool) {
+	switch code := codeOf(command, first); {
+	case slices.Equal(code, []string{valueMark}): // the user means the value as a command
+	case slices.ContainsFunc(code, hasValue):
+		c.parser = command[0]
+	case isShell(command[0]):
+		c.noteShell(command[0], first)
+	}
+}
+
+// noteShell notes a shell that gets values. Behind another program, sh may be a container's, and so bash.
+func (c *Command) noteShell(program string, first bool) {
+	if !first && path.Base(program) == "sh" {
+		program = "bash"
+	}
+	c.shells = append(c.shells, program)
+}

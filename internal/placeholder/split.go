@@ -1,0 +1,128 @@
+package placeholder
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+)
+
+var (
+	variable   = regexp.MustCompile(`^\$(?:\{([\w@*]+)\}?|(\w+|[@*]))`)
+	assignment = regexp.MustCompile(`^\w+\+?=`)
+	// keywords may precede the name of a program.
+	keywords = []string{"if", "then", "elif", "else", "while", "until", "do", "!", "{", "time", "command", "builtin", "exec"}
+)
+
+// commandsOf splits the outline of a script into its simple commands, including those in $(…). They have
+// no quotes and redirections, and begin with their programs.
+func commandsOf(outline string) [][]string {
+	s := splitter{levels: []*level{{}}}
+	for text := outline; text != ""; {
+		text = text[s.take(text):]
+	}
+	for _, l := range s.levels {
+		s.endCommand(l)
+	}
+	if s.storesValue {
+		for _, command := range s.commands {
+			for i, word := range command {
+				command[i] = strings.ReplaceAll(word, variableMark, derivedMark)
+			}
+		}
+	}
+	return s.commands
+}
+
+// splitter is the state of commandsOf.
+type splitter struct {
+	quoting     quoting
+	levels      []*level // the script, and each substitution that is open
+	commands    [][]string
+	storesValue bool // a variable may hold a value
+}
+
+// level is the unfinished command of a script or a substitution.
+type level struct {
+	words      []string
+	word       []byte
+	redirected bool   // the word names a file
+	output     string // the mark for the substitution's text; empty if it is independent of values
+}
+
+// take reads the start of a text, and returns how many bytes it has used.
+func (s *splitter) take(text string) int {
+	q, l, c := &s.quoting, s.levels[len(s.levels)-1], text[0]
+	depth, inSubstitution := len(q.open), q.in(substitution, backquotes)
+	unquoted := depth == 0 || inSubstitution || q.in(parentheses)
+	n := min(q.advance(text), len(text))
+	switch {
+	case len(q.open) > depth && q.in(substitution, backquotes):
+		s.levels = append(s.levels, &level{})
+	case len(q.open) < depth && inSubstitution:
+		s.endCommand(l)
+		s.levels = s.levels[:len(s.levels)-1]
+		s.levels[len(s.levels)-1].add("?" + l.output)
+	case unquoted && (c == '<' || c == '>'):
+		if integer.Match(l.word) { // a file descriptor
+			l.word = nil
+		}
+		l.endWord()
+		l.redirected = n <= len("<<") // the token of a here-document includes its delimiter
+	case unquoted && c == '&' && l.redirected && len(l.word) == 0: // as in 2>&1
+	case unquoted && strings.IndexByte(";&|()\n", c) >= 0, c == '\n' && len(q.open) != depth:
+		s.endCommand(l)
+	case unquoted && (c == ' ' || c == '\t'):
+		l.endWord()
+	case len(q.open) != depth, q.in(comment, document, literalDocument), text[:n] == "\\\n":
+	case c == '$' && !q.in(single, dollarSingle) && variable.MatchString(text):
+		found := variable.FindStringSubmatch(text)
+		l.add(outlineOfVariable(found[1] + found[2]))
+		return len(found[0])
+	default:
+		l.add(text[n-1 : n]) // without a backslash
+	}
+	return n
+}
+
+func outlineOfVariable(name string) string {
+	switch {
+	case name == "SHELL" || name == "BASH" || name == "0":
+		return "bash"
+	case name == "@" || name == "*" || name == "MILLRACE_FILE" || integer.MatchString(name):
+		return derivedMark
+	}
+	return variableMark
+}
+
+func (l *level) add(text string) {
+	if l.word = append(l.word, text...); hasValue(text) {
+		l.output = derivedMark
+	} else if l.output == "" && strings.Contains(text, variableMark) {
+		l.output = variableMark
+	}
+}
+
+func (l *level) endWord() {
+	if len(l.word) == 0 {
+		return
+	}
+	if !l.redirected {
+		l.words = append(l.words, string(l.word))
+	}
+	l.word, l.redirected = nil, false
+}
+
+func (s *splitter) endCommand(l *level) {
+	l.endWord()
+	words := l.words
+	l.words, l.redirected = nil, false
+	isLoop := slices.Contains(words, "for")
+	for _, word := range words {
+		stores := word == "read" || hasValue(word) && (isLoop || assignment.MatchString(word))
+		s.storesValue = s.storesValue || stores
+	}
+	for len(words) > 0 && (slices.Contains(keywords, words[0]) || assignment.MatchString(words[0])) {
+		words = words[1:]
+	}
+	s.commands = append(s.commands, words)
+}

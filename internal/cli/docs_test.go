@@ -320,6 +320,8 @@ func (p *part) kind() string {
 		return "object"
 	case len(p.AnyOf) > 0 && strings.Contains(p.AnyOf[1].Pattern, "%"):
 		return "integer or percentage"
+	case len(p.AnyOf) > 0 && p.AnyOf[0].Type == "boolean":
+		return "boolean, " + p.AnyOf[1].choices()
 	case len(p.AnyOf) > 0:
 		return "size"
 	case len(p.OneOf) > 0:

@@ -17,32 +17,33 @@ const expansion = "(`|\\$[^\\d ]|[<>]\\()"
 var (
 	integer = regexp.MustCompile(`^[-+]?[0-9]+$`)
 	// codeInIndex matches x[$(…)]. Bash, ksh and zsh run it wherever they expect a number or a variable's name.
-	codeInIndex = regexp.MustCompile(`(?s)\w\[.*` + expansion)
+	codeInIndex = regexp.MustCompile(`(?s)(^|[^\s:,\[])\[.*` + expansion + `.*\]`)
 	// codeInArray matches ($(…)), which bash's declare and local run.
 	codeInArray = regexp.MustCompile(`(?s)^(\w+\+?=)?\(.*` + expansion + `.*\)$`)
-	// startOfIndex matches the end of a text that a value could continue to x[$(…)].
-	startOfIndex = regexp.MustCompile(`(\w\[?)["']*$`)
+	// arraySyntax matches the outline of a script that may itself put a value into those brackets.
+	arraySyntax = regexp.MustCompile(`\w\[[^\]]*[$` + valueMark + `]|\w=["']?\(`)
+	anyCode     = regexp.MustCompile(expansion)
 )
 
 // check returns an error for a value that the command can't get safely.
 func (c *Command) check(v Values) error {
 	var joined strings.Builder // a script may put values together
-	hasCode := false
+	isArray := false
 	for _, w := range c.words {
 		for _, h := range w.holes {
-			if found := startOfIndex.FindStringSubmatch(h.before); found != nil {
-				joined.WriteString(found[1])
-			}
 			for _, value := range h.values(v) {
 				if err := c.checkValue(h, value); err != nil {
 					return err
 				}
 				joined.WriteString(value)
-				hasCode = hasCode || codeInArray.MatchString(value)
+				isArray = isArray || codeInArray.MatchString(value)
 			}
 		}
 	}
-	if len(c.shells) > 0 && (hasCode || codeInIndex.MatchString(joined.String())) && slices.ContainsFunc(c.shells, hasArrays) {
+	if len(c.shells) == 0 || !anyCode.MatchString(joined.String()) {
+		return nil
+	}
+	if (isArray || c.usesArrays || codeInIndex.MatchString(joined.String())) && slices.ContainsFunc(c.shells, hasArrays) {
 		return fmt.Errorf("the shell could run %.100q as code, as bash does in arithmetic: use dash -c, or no shell", v.Describe())
 	}
 	return nil

@@ -15,6 +15,8 @@ type Command struct {
 	parser string
 	// shells get values as parameters.
 	shells []string
+	// usesArrays means that a script may put a value into an array or its index.
+	usesArrays bool
 }
 
 // New parses a program and its arguments. A command without placeholders gets {} at its end. With shell,

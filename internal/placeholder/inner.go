@@ -71,12 +71,19 @@ func scriptIndex(command []string) int {
 }
 
 // readsCode reports whether a command runs its standard input as shell code.
-func readsCode(command []string) bool {
-	if isShell(command[0]) {
-		letters, at := shellOptions(command[1:])
-		return strings.Contains(letters, "s") || at+1 == len(command) || command[at+1] == "/dev/stdin"
+func readsCode(command []string, first bool) bool {
+	switch name, args := path.Base(command[0]), command[1:]; {
+	case isShell(name):
+		letters, at := shellOptions(args)
+		return strings.Contains(letters, "s") || at == len(args) || args[at] == "/dev/stdin"
+	case name == "ssh":
+		return len(remoteCommand(args)) == 0
+	case name == "xargs": // -I puts the input into the script
+		return slices.ContainsFunc(args, isShell) && len(optionValue(args, "I", "--replace")) > 0
+	case first && (name == "." || name == "source"):
+		return len(args) == 0 || args[0] == "/dev/stdin" // an outline has no <(…)
 	}
-	return path.Base(command[0]) == "ssh" && len(remoteCommand(command[1:])) == 0
+	return false
 }
 
 // codeOf returns the arguments of a command that are parsed as shell code. A name that is also a common
@@ -171,9 +178,11 @@ func (c *Command) findScripts() (err error) {
 
 // inspectScript notes the programs of a script that could run a value.
 func (c *Command) inspectScript(outline string) {
+	c.usesArrays = c.usesArrays || arraySyntax.MatchString(outline)
 	for _, command := range commandsOf(outline) {
 		for i := 0; i < len(command) && !startsNothing(command[0]); i++ {
-			if c.inspect(command[i:], i == 0); readsCode(command[i:]) {
+			first := i == 0 || command[i-1] == "{"
+			if c.inspect(command[i:], first); readsCode(command[i:], first) {
 				c.parser = command[i]
 			}
 		}

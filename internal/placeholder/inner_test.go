@@ -65,6 +65,7 @@ func TestValuesThatAreParsedAgainMustBePlain(t *testing.T) {
 		"a `eval cat {}`", `sh -c "cat $(basename {})"`, `f={}; sh -c "cat ${f}"`, `f() { eval "cat $1"; }; f {}`, "echo cat {} | sh",
 		"bash <<EOF\ncat {}\nEOF", "ssh host <<EOF\ncat {}\nEOF", "cat <<E\n'\nE\neval cat {}", "trap 'rm {}' EXIT", `"$SHELL" -c 'cat {}'`,
 		"echo # it's\neval cat {}", "case a in a) eval cat {};; esac", "cat <(sh -c 'cat {}')", `sh -c "$(echo cat {})"`,
+		". <(echo cat {})", "ls {} | xargs -I% sh -c 'cat %'", ": ; a=({}); eval cat $a", "function f { eval cat {}; }", "a \"`sh -c \\\"cat {}\\\"`\"",
 	} {
 		commands = append(commands, "sh,-c,"+script)
 	}
@@ -106,7 +107,7 @@ func TestBashGetsNoValueThatItWouldRun(t *testing.T) {
 	for command, values := range map[string][]string{
 		"bash,-c,[[ {} -eq 1 ]]": {index}, sh + ",-c,n={}; echo $((n))": {"1+x[\n`touch RAN`]"}, "docker,run,image,sh,-c,let {}": {index},
 		"bash,-c,let $1,bash,{}": {index}, "dash,-c,bash script.sh {}": {index}, "bash,-c,let {1}{2}": {"x[", "$(touch RAN)]"},
-		`bash,-c,let "x[{}]"`: {hostile[0]}, "bash,-c,declare -a x={}": {"($(touch RAN))"},
+		`bash,-c,n={}; let "x[1+$n]"`: {hostile[0]}, "bash,-c,declare -a x={}": {"($(touch RAN))"},
 	} {
 		if _, err := argvFor(command, values...); err == nil || !strings.Contains(err.Error(), "arithmetic") {
 			t.Errorf("%s: %v", command, err)

@@ -16,7 +16,7 @@ var (
 // commandsOf splits the outline of a script into its simple commands, including those in $(…). They have
 // no quotes and redirections, and begin with their programs.
 func commandsOf(outline string) [][]string {
-	s := splitter{levels: []*level{{}}}
+	s := splitter{levels: []*level{{}}, storesValue: strings.Contains(outline, "=(")}
 	for text := outline; text != ""; {
 		text = text[s.take(text):]
 	}
@@ -74,6 +74,8 @@ func (s *splitter) take(text string) int {
 	case unquoted && (c == ' ' || c == '\t'):
 		l.endWord()
 	case len(q.open) != depth, q.in(comment, document, literalDocument), text[:n] == "\\\n":
+	case text[:n] == `\"` && q.in(backquotes) && depth > 1 && q.open[depth-2] == double:
+		l.add(derivedMark) // it is a quote here, which quoting doesn't follow
 	case c == '$' && !q.in(single, dollarSingle) && variable.MatchString(text):
 		found := variable.FindStringSubmatch(text)
 		l.add(outlineOfVariable(found[1] + found[2]))

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -108,6 +109,23 @@ func TestReportFromAClusterHasNoSecret(t *testing.T) {
 	c.eventually("the output is stored", func() bool { return strings.Contains(c.run("logs", id).stdout, envSecret) })
 	c.pageHas(c.run("report", id, "-o", "-").stdout, "said (hidden)", "contains a value of --env")
 	c.done(c.run("result", id), envSecret+"\n")
+}
+
+func TestReportsHideInheritedKeys(t *testing.T) {
+	const key = "OPENAI_API_KEY=" + envSecret
+	w := parallel(t, map[string]string{"in.txt": "a\n", "f.py": "import os\ndef f(line): raise ValueError('wrong ' + os.environ['OPENAI_API_KEY'])"})
+	w.env = append(w.env, key, "MILLRACE_ALLOW_ENV=OPENAI_API_KEY")
+	w.done(w.run("run", "--report", "job.html", "--command", "echo is "+envSecret, "in.txt"), "is "+envSecret+"\n")
+	w.pageHas(w.read("job.html"), "echo is (hidden)")
+
+	needPython(t, "os")
+	c := w.newCluster(1)
+	w.env = slices.DeleteFunc(w.env, func(entry string) bool { return entry == key }) // the client doesn't know it
+	for _, job := range [][]string{{"--shell", "--command", "echo wrong $OPENAI_API_KEY >&2; false"}, {"--python", "f.py:f"}} {
+		id := c.begin(append(job, "--retries", "0", "in.txt")...)
+		c.ends(id, "failed")
+		c.pageHas(c.run("report", id, "-o", "-").stdout, "wrong (hidden)")
+	}
 }
 
 func TestWebOfARun(t *testing.T) {

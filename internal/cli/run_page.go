@@ -16,7 +16,7 @@ import (
 
 // runWithPage runs a job that has --web or --report.
 func (a *app) runWithPage(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
-	r.page = &web.Run{Secrets: mask.Of(job.Spec)}
+	r.page = &web.Run{Secrets: mask.Of(job.Spec).With(mask.Own())}
 	r.out.SetPreview(&r.page.Preview)
 	r.observe = r.page.Attach
 	if o.web {

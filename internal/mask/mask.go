@@ -7,11 +7,9 @@ import (
 	"bytes"
 	"cmp"
 	"maps"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -41,43 +39,41 @@ func Of(spec *pb.JobSpec) Secrets {
 		values = slices.AppendSeq(values, maps.Values(stage.GetCommandOptions().GetEnv()))
 		values = slices.AppendSeq(values, maps.Values(stage.GetPythonOptions().GetEnv()))
 	}
-	for _, value := range values { // an error may quote a value, or repeat only one of its lines
+	_, address, _ := strings.Cut(spec.GetSink().GetWebhook().GetUrl(), "://")
+	_, path, _ := strings.Cut(address, "/") // chat services put their key there
+	return Secrets{path}.With(spellings(values))
+}
+
+// spellings adds the other forms of values: an error may quote a value, or repeat only one of its lines.
+func spellings(values []string) []string {
+	for _, value := range values {
 		quoted := strconv.Quote(value)
 		values = append(values, quoted[1:len(quoted)-1], strings.ReplaceAll(value, `\`, `\\`))
 		for line := range strings.Lines(value) {
 			values = append(values, strings.TrimSpace(line))
 		}
 	}
-	_, address, _ := strings.Cut(spec.GetSink().GetWebhook().GetUrl(), "://")
-	_, path, _ := strings.Cut(address, "/") // chat services put their key there
-	values = slices.DeleteFunc(append(values, path), func(v string) bool { return len(v) < minSecret })
+	return values
+}
+
+// With returns the union of two lists.
+func (s Secrets) With(more Secrets) Secrets {
+	values := slices.DeleteFunc(slices.Concat(s, more), func(v string) bool { return len(v) < minSecret })
 	slices.SortFunc(values, func(a, b string) int { return cmp.Or(len(b)-len(a), cmp.Compare(a, b)) })
 	return slices.Compact(values)
 }
 
-// form is one way to write a password.
-type form struct {
-	hints   []string       // each match contains one of them; they are much faster to find
-	pattern *regexp.Regexp // its groups are the texts before and after the password
+// Whole hides only whole values. Workers use it for their own secrets: if they also hid the start of a
+// value, a job could guess the value letter by letter.
+func (s Secrets) Whole(text string) string {
+	for _, value := range s {
+		text = strings.ReplaceAll(text, value, Hidden)
+	}
+	return text
 }
 
-var forms = sync.OnceValue(func() []form {
-	const (
-		quoted = `'[^'\n]+['…]|\\?"[^"\n]+["…]`
-		value  = `(?:` + quoted + `|[^\s'"&;=$({][^\s'"&;]*)` // not a variable or a placeholder
-	)
-	words := []string{"password", "passwd", "secret", "token", "api_key", "api-key", "apikey", "access_key", "access-key",
-		"secret_key", "secret-key", "passphrase", "_pwd", "signature"}
-	word := `(?:` + strings.Join(words, "|") + `)`
-	return []form{
-		{[]string{"@", ellipsis}, regexp.MustCompile(`(://[^\s:/'"]*:)(?:\d+|\d*[^\s'"/\d][^\s'"]*)([@…])`)}, // digits and a slash are a port
-		{words, regexp.MustCompile(`(?i)(` + word + `=|--[\w-]*` + word + ` +|x-[\w-]*` + word + `: *)` + value)},
-		{words, regexp.MustCompile(`(?i)(` + word + `(?: += *|['"]: *))(?:` + quoted + `)`)},
-		{[]string{"sig="}, regexp.MustCompile(`([?&]sig=)` + value)},
-		{[]string{"authorization"}, regexp.MustCompile(`(?i)(authorization['"]?: *['"]?(?:bearer|basic|token) +)` + value)},
-		{[]string{"curl"}, regexp.MustCompile(`( (?:-u|--user) +['"]?[\w.@-]+:)` + value)},
-	}
-})
+// Longest returns the length of the longest value, in bytes.
+func (s Secrets) Longest() int { return len(cmp.Or(s...)) }
 
 // Text returns a text without secrets.
 func (s Secrets) Text(text string) string { return withoutPasswords(s.withoutValues(text)) }
@@ -98,9 +94,7 @@ func (s Secrets) Start(text string, limit int) (_ string, cut bool) {
 }
 
 func (s Secrets) withoutValues(text string) string {
-	for _, value := range s {
-		text = strings.ReplaceAll(text, value, Hidden)
-	}
+	text = s.Whole(text)
 	if len(s) == 0 || len(text) < minPart {
 		return text
 	}
@@ -131,22 +125,4 @@ func (s Secrets) withoutCutValues(text string) string {
 // In reports whether data contains one of the values.
 func (s Secrets) In(data []byte) bool {
 	return slices.ContainsFunc(s, func(value string) bool { return bytes.Contains(data, []byte(value)) })
-}
-
-func withoutPasswords(text string) string {
-	if !strings.ContainsAny(text, ":=-") { // each form has one of them
-		return text
-	}
-	lower := strings.ToLower(text)
-	for _, f := range forms() {
-		if slices.ContainsFunc(f.hints, func(hint string) bool { return strings.Contains(lower, hint) }) {
-			text = f.pattern.ReplaceAllString(text, "${1}"+Hidden+"${2}")
-		}
-	}
-	return text
-}
-
-// isSecretName reports whether an argument or a flag of this name takes a password.
-func isSecretName(name string) bool {
-	return strings.HasSuffix(withoutPasswords(name+"=x"), "="+Hidden)
 }

@@ -16,6 +16,9 @@ func TestPasswordsInTexts(t *testing.T) {
 		"psql postgres://anna:§@db/x", "redis://:§@host", "PGPASSWORD=§ psql", "mysql --password § db", "tool --api-key=§",
 		"curl 'https://h/x?a=1&access_token=§&b=2'", "https://h/x?sig=§", "curl -u anna:§ https://h",
 		`curl -H "Authorization: Bearer §" {}`, `curl -H 'X-Api-Key: §'`,
+		`curl -H "PRIVATE-TOKEN: §" -H 'api-key: §' -b 'id=§' 'https://h/?key=§'`, "mysql -u anna -p§ db", "sshpass -p § ssh -p 22 h",
+		"mysql -p -P3306 db | cp -pr a b", "sort --key=2", `KEY = "customer_identifier"`, "WHERE key = 'a1b2c3d4e5f6a7b8c9'", "cookie: chocolate",
+		"sk-learn-is-a-fine-library", "hf_hub_download_with_retries()", "KEY=logs/2024-01-01/part-00001.csv", "the bearer responsibilities",
 		"https://host:8080/a@b", "SELECT token, count(*) FROM input WHERE a.token = b.token", "tool --token $TOKEN --max-tokens=5",
 		"unexpected token: x", "password authentication failed - again",
 	} {
@@ -23,6 +26,33 @@ func TestPasswordsInTexts(t *testing.T) {
 		for _, given := range []string{strings.ReplaceAll(text, "§", "hun/ter2"), want} {
 			if got := Secrets(nil).Text(given); got != want {
 				t.Errorf("got %s, want %s", got, want)
+			}
+		}
+	}
+}
+
+func TestKeysInTexts(t *testing.T) {
+	const key = "ZZ1a2b3c4d5e6f7g8hZZ"
+	for _, text := range []string{
+		`KEY = "sk-ZZ"`, `MAPS_KEY: str = "§"`, `os.environ["HF_TOKEN"] = "ZZ"`, `Client("sk-proj-§")`, "ghp_§", "AKIA§", "wrong key sk-ZZ1a2b3c4d…",
+		`curl -H "Cookie: a=ZZ; b=ZZ"`, `{'Set-Cookie': 'a=ZZ'}`, "Authorization: §", `auth = "Bearer §"`, "X-Auth-Key: §", "token: §",
+		`mysqldump -p'ZZ ZZ'`, `run(["mysql", "-pZZ"])`, "eyJ§.eyJ§.§", "-----BEGIN RSA PRIVATE KEY-----\n§\n§\n-----END",
+	} {
+		got := Secrets(nil).Text(strings.ReplaceAll(text, "§", key))
+		if strings.Contains(got, "ZZ") || Secrets(nil).Text(got) != got {
+			t.Errorf("%s became %s", text, got)
+		}
+	}
+}
+
+func TestInheritedSecrets(t *testing.T) {
+	for want, entries := range [][]string{
+		{"PWD=/no/where", "SORT_KEY=customer_id", "MAX_TOKENS=1000000", "TOKEN_FILE=token.txt", "MY_CREDENTIALS=" + t.TempDir(), "USE_TOKEN=true", "AUTHOR=anna1984"},
+		{"OPENAI_API_KEY=abcdef", "PGPASSWORD=abcdef", "DB_PASS=abcdef", "hf_token_2=abcdef", "MAPS_KEY=a1b2c3d4", "AWS_SECRET_ACCESS_KEY=/abc/def"},
+	} {
+		for _, entry := range entries {
+			if got := Inherited([]string{entry}); len(got) != want {
+				t.Errorf("%s: got %q", entry, got)
 			}
 		}
 	}

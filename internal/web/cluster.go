@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/web/page"
 )
@@ -51,7 +52,7 @@ func (c *Cluster) explained(err error) error {
 
 func (c *Cluster) inspect(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	got, err := c.client.Inspect(ctx, request)
-	return got, c.explained(err)
+	return withoutOwnKeys(got), c.explained(err)
 }
 
 func (c *Cluster) act(ctx context.Context, a action, name string) error {
@@ -64,7 +65,7 @@ func (c *Cluster) writeLogs(ctx context.Context, to io.Writer, id string) error 
 		if err != nil {
 			return c.explained(err)
 		}
-		if err := writeEntries(to, logPage.GetEntries()); err != nil {
+		if err := writeEntries(to, withoutOwnKeys(logPage).GetEntries()); err != nil {
 			return err
 		}
 	}
@@ -132,7 +133,7 @@ func (c *Cluster) readResult(ctx context.Context, detail *pb.JobDetail) (_ *page
 	if err != nil {
 		return &page.Result{Note: fmt.Sprintf("The result can't be read: %v.", err)}, api.CodeOf(err) == api.Forbidden
 	}
-	return resultOf(preview, nil), true // only the coordinator knows the job's secrets
+	return resultOf(preview, mask.Own()), true // only the coordinator knows the job's secrets
 }
 
 // readOutput returns the end of a job's program output, and whether another read would return the same.
@@ -147,7 +148,7 @@ func (c *Cluster) readOutput(ctx context.Context, id string, complete bool) (_ [
 			return append(end.entries, remark("the output goes on; millrace logs %s prints all of it", id)), true
 		}
 		pages, bytes = pages+1, bytes+proto.Size(logPage)
-		for _, entry := range logPage.GetEntries() {
+		for _, entry := range withoutOwnKeys(logPage).GetEntries() {
 			end.add(entry)
 		}
 	}

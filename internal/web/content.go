@@ -24,6 +24,15 @@ const (
 	maxRecordBytes = 4 << 10
 )
 
+// withoutOwnKeys hides the secrets of this process's environment in a coordinator's answer. The user's
+// shell may have put them into a command, and the coordinator doesn't know them.
+func withoutOwnKeys[M proto.Message](m M) M {
+	if len(mask.Own()) == 0 {
+		return m
+	}
+	return mask.Message(mask.Own(), m)
+}
+
 // tail is the end of a job's program output.
 type tail struct {
 	entries []*pb.LogEntry
@@ -74,6 +83,7 @@ func (l *letters) update(ctx context.Context, client *api.Client, job *pb.Job) {
 		} else if err != nil {
 			return
 		}
+		letter = withoutOwnKeys(letter)
 		if text := letter.GetRecord(); text != "" {
 			api.SetLetterRecord(letter, []byte(api.Clip(text, maxRecordBytes)))
 		} else if binary := letter.GetBinaryRecord(); len(binary) > maxRecordBytes {

@@ -82,7 +82,7 @@ func (r *Run) ask(ctx context.Context, request *pb.InspectRequest) (*pb.InspectR
 	if err != nil {
 		return nil, err
 	}
-	got = proto.CloneOf(got)
+	got = proto.CloneOf(withoutOwnKeys(got))
 	got.Overview.MayOperate = false
 	for _, detail := range got.Jobs {
 		detail.Changeable = !api.Ended(detail.GetJob().GetState())

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/mask"
 )
 
 // Pool lends warm processes to a step that has its own protocol.
@@ -53,6 +54,9 @@ func (k *warmProcess) Printed() string {
 	k.report.catchUp(k.stderr)
 	return k.report.end()
 }
+
+// Secrets returns the inherited values that must be hidden in the process's errors.
+func (k *warmProcess) Secrets() mask.Secrets { return k.report.secrets }
 
 // ReportTo sends further standard error to another attempt.
 func (k *warmProcess) ReportTo(a *processor.Attempt) {

@@ -19,13 +19,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/mask"
 )
 
 // program runs one process for each batch.
 type program struct {
 	step    *pb.CommandStep
 	box     *box.Box
-	name    string // for messages: the command "wc -w"
+	secrets mask.Secrets // the keys that the program inherits; only this worker knows them
+	name    string       // for messages: the command "wc -w"
 	argv    []string
 	find    func() (string, error) // the path of its executable, looked up once
 	base    func() []string        // the part of the environment that all batches share
@@ -36,7 +38,7 @@ type program struct {
 }
 
 func newProgram(step *pb.CommandStep, in *box.Box) *program {
-	p := &program{step: step, box: in, argv: argvOf(step)}
+	p := &program{step: step, box: in, argv: argvOf(step), secrets: mask.Inherited(in.Environ())}
 	line := strings.Join(p.argv, " ")
 	if api.HasShell(step.GetOptions()) && len(p.argv) > 0 {
 		line = p.argv[len(p.argv)-1]
@@ -225,7 +227,7 @@ func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) 
 			return nil, errors.Join(err, cell.Close())
 		}
 	}
-	proc, err := startProcess(cell, command, folder, l.stdin, &report{attempt: a})
+	proc, err := startProcess(cell, command, folder, l.stdin, &report{attempt: a, secrets: p.secrets})
 	if err != nil {
 		at.close()
 		return nil, errors.Join(startFailure(p.name, err), cell.Close())

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -265,6 +266,16 @@ func TestManyAtOnceKeepTheirOutputs(t *testing.T) {
 			})
 		}
 	})
+}
+
+func TestASecretIsHiddenAcrossReads(t *testing.T) {
+	r := &report{attempt: &processor.Attempt{}, secrets: mask.Secrets{"ZZZZZZ"}}
+	for _, text := range []string{"a ZZZ", "ZZZ\n", strings.Repeat("x", maxReportLine) + "ZZZ", "ZZZ\nb ZZZZZZ"} {
+		r.take([]byte(text))
+	}
+	if got := strings.Replace(r.end(), "x", "", maxReportLine); got != "a (hidden)\n(hidden)\nb (hidden)" {
+		t.Errorf("got %q", got)
+	}
 }
 
 // Bytes that are not UTF-8 grow when they are replaced: the end must stay.

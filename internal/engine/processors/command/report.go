@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/mask"
 )
 
 const (
@@ -24,6 +25,8 @@ const (
 // report reads a program's standard error. It passes on counters and status lines, and keeps the
 // end of all other text.
 type report struct {
+	secrets mask.Secrets // hidden before any text is cut or passed on
+
 	mu      sync.Mutex
 	attempt *processor.Attempt
 	line    []byte // the line that is not yet complete
@@ -43,8 +46,8 @@ func (r *report) begin(a *processor.Attempt) {
 func (r *report) end() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	all := append(bytes.Clone(r.tail), r.line...)
-	text := strings.ToValidUTF8(string(all[max(0, len(all)-maxDetail):]), "\uFFFD")
+	all := string(r.tail) + r.secrets.Whole(string(r.line))
+	text := strings.ToValidUTF8(all[max(0, len(all)-maxDetail):], "\uFFFD")
 	from := max(0, len(text)-maxDetail)
 	for from < len(text) && !utf8.RuneStart(text[from]) {
 		from++
@@ -62,7 +65,7 @@ func (r *report) follow(pipe *os.File) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.line) > 0 {
-		r.takeLine()
+		r.takeLine(0)
 		r.log()
 	}
 }
@@ -105,8 +108,10 @@ func (r *report) take(text []byte) {
 		}
 		r.line = append(r.line, text[:end]...)
 		text = text[end:]
-		if n := len(r.line); r.line[n-1] == '\n' || n > maxReportLine {
-			r.takeLine()
+		if n := len(r.line); r.line[n-1] == '\n' {
+			r.takeLine(0)
+		} else if n > maxReportLine {
+			r.takeLine(r.secrets.Longest()) // the end may be the start of a secret
 		}
 	}
 	r.log()
@@ -119,10 +124,12 @@ func (r *report) log() {
 	r.unsent = r.unsent[:0]
 }
 
-func (r *report) takeLine() {
-	line := r.line
-	r.line = r.line[:0]
-	if bytes.HasPrefix(line, []byte(reportPrefix)) && r.parse(strings.TrimSpace(string(line[len(reportPrefix):]))) {
+// takeLine passes on the current line, except for its last keep bytes.
+func (r *report) takeLine(keep int) {
+	line := r.secrets.Whole(string(r.line))
+	end := max(0, len(line)-keep)
+	line, r.line = line[:end], append(r.line[:0], line[end:]...)
+	if rest, ok := strings.CutPrefix(line, reportPrefix); ok && r.parse(strings.TrimSpace(rest)) {
 		return
 	}
 	r.unsent, r.tail = append(r.unsent, line...), append(r.tail, line...)

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+	"github.com/millrace/millrace/internal/mask"
 )
 
 // grace is how long a function may run on after its context has ended.
@@ -91,6 +92,7 @@ func (e *env) place() (file string, offset int64) {
 
 // bad describes the current record as a bad record.
 func (e *env) bad(reason string) *processor.BadRecord {
+	reason = mask.Own().Whole(reason)
 	if e.rows.RecordBatch != nil {
 		return e.rows.Bad(e.row, reason)
 	}
@@ -99,9 +101,10 @@ func (e *env) bad(reason string) *processor.BadRecord {
 
 // fault describes an error or a panic of the user's function.
 func (e *env) fault(how string, v any, stack []byte) *processor.Failure {
-	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %v", e.name, how, format.Where(e.place()), v)
+	reason := mask.Own().Whole(fmt.Sprint(v))
+	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %s", e.name, how, format.Where(e.place()), reason)
 	if f.Detail.Detail = string(stack); e.each {
-		f.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(e.bad(fmt.Sprint(v)))}
+		f.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(e.bad(reason))}
 	}
 	return f
 }

@@ -190,7 +190,7 @@ func (p *process) readFrame() bool {
 	default:
 		a.calls, a.results.valid = int(binary.LittleEndian.Uint32(content)), int64(binary.LittleEndian.Uint64(content[4:]))
 		if parts := strings.SplitN(strings.ToValidUTF8(string(content[doneBytes:]), "?"), "\x00", 3); len(parts) == 3 {
-			a.fault = newFault(faultKind(parts[0]), parts[1], parts[2])
+			a.fault = newFault(faultKind(parts[0]), p.Secrets().Whole(parts[1]), p.Secrets().Whole(parts[2]))
 		}
 		delete(p.open, a.request)
 		close(a.done)

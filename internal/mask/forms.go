@@ -1,0 +1,94 @@
+package mask
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+)
+
+// secretEndings end the names of variables, flags and headers that take a password.
+var secretEndings = []string{
+	"password", "passwd", "secret", "token", "api_key", "api-key", "apikey", "access_key", "access-key", "secret_key", "secret-key",
+	"private_key", "accountkey", "subscription-key", "passphrase", "_pwd", "signature",
+}
+
+// isSecretName reports whether a variable, an argument or a flag of this name takes a password.
+func isSecretName(name string) bool {
+	name = strings.ToLower(name)
+	return slices.ContainsFunc(secretEndings, func(ending string) bool { return strings.HasSuffix(name, ending) })
+}
+
+// looksRandom reports whether a text looks like a generated key, and not like words or a date.
+func looksRandom(text string) bool {
+	const shortRun, longRun = 8, 20
+	runs := strings.FieldsFunc(text, func(c rune) bool { return strings.ContainsRune(" _-./:,=", c) })
+	return slices.ContainsFunc(runs, func(run string) bool {
+		mixed := strings.ContainsAny(run, "0123456789") && strings.Trim(run, "0123456789") != ""
+		return len(run) >= longRun || len(run) >= shortRun && mixed
+	})
+}
+
+// form is one way to write a password.
+type form struct {
+	hints   []string       // each match contains one of them; they are much faster to find
+	pattern *regexp.Regexp // its group is the password
+	vague   bool           // harmless text has this form too, so the password must look random
+}
+
+var forms = sync.OnceValue(func() []form {
+	const (
+		quoted = `'[^'\n]+['…]|\\?"[^"\n]+["…]`
+		value  = `(` + quoted + `|[^\s'"&;=$({][^\s'"&;]*)` // not a variable or a placeholder
+		colon  = `\\?['"]?: *\\?['"]?`                      // of a header, also in a dictionary
+	)
+	words, word := secretEndings, `(?:`+strings.Join(secretEndings, "|")+`)`
+	// The keys of well-known services begin with these prefixes.
+	prefixes := "sk- sk_live_ sk_test_ rk_live_ gsk_ hf_ ghp_ gho_ ghs_ ghu_ ghr_ github_pat_ glpat- xoxb- xoxp- xapp- npm_ pypi- AKIA ASIA AIza"
+	hints, re := strings.Fields, regexp.MustCompile
+	return []form{
+		{hints: hints("@ …"), pattern: re(`://[^\s:/'"]*:(\d+|\d*[^\s'"/\d][^\s'"]*)[@…]`)}, // digits and a slash are a port
+		{hints: words, pattern: re(`(?i)(?:` + word + `=|--[\w-]*` + word + ` +|(?:\w-[\w-]*` + word + `|api[-_]?key|subscription-key): *)` + value)},
+		{hints: words, pattern: re(`(?i)` + word + `(?:(?:['"]\]|: *str)? += *|['"]: *)(` + quoted + `)`)},
+		{hints: hints("sig= key="), pattern: re(`[?&](?:sig|key)=` + value)},
+		{hints: hints("authorization"), pattern: re(`(?i)authorization` + colon + `(?:bearer|basic|token|bot|[\w-]*key) +` + value)},
+		{hints: hints("cookie"), pattern: re(`(?i)cookie` + colon + `([\w.-]+=[^\n'"$({](?:[^\n'"]*[^\n'"\\])?)`)},
+		{hints: hints("curl"), pattern: re(` (?:(?:-u|--user) +['"]?[\w.@-]+:|(?:-b|--cookie) +['"]?[\w.-]+=)` + value)},
+		{hints: hints("mysql mariadb"), pattern: re(`\b(?:mysql|mariadb)[^\n|&]*? ['"]?-p` + value)},
+		{hints: hints("sshpass redis-cli"), pattern: re(`(?:sshpass +-p *|redis-cli[^\n|&;]*? -a +)` + value)},
+		{hints: hints("-----begin"), pattern: re(`PRIVATE KEY-----\s*([\w+/=\\][\w+/=\\\s]{20,})`)},
+		{hints: hints("eyj"), pattern: re(`\b(eyJ[\w-]{8,}\.eyJ[\w.-]+)`)}, // a JSON web token
+		{hints: hints("sk-"), pattern: re(`(?i)key *= *\\?['"]?(sk-[\w-]+)`)},
+		{hints: hints(strings.ToLower(prefixes)), pattern: re(`\b((?:` + strings.ReplaceAll(prefixes, " ", "|") + `)(?:[\w-]{16,}|[\w-]+…))`), vague: true},
+		{hints: append(hints("key bearer authorization cookie"), words...), vague: true,
+			pattern: re(`(?:KEY(?:['"]\]|: *str)? *= *\\?['"]?|(?i:bearer +|(?:authorization|cookie|-key|` + word + `)` + colon + `))([\w+/=.-]{12,})`)},
+	}
+})
+
+// minKey is the length of the shortest key that is recognized by its prefix alone.
+const minKey = 19
+
+func withoutPasswords(text string) string {
+	if len(text) < minKey && !strings.ContainsAny(text, ":=-") { // no form matches, and most texts are like this
+		return text
+	}
+	lower := strings.ToLower(text)
+	for _, f := range forms() {
+		if slices.ContainsFunc(f.hints, func(hint string) bool { return strings.Contains(lower, hint) }) {
+			text = f.hide(text)
+		}
+	}
+	return text
+}
+
+func (f form) hide(text string) string {
+	var shown strings.Builder
+	done := 0
+	for _, match := range f.pattern.FindAllStringSubmatchIndex(text, -1) {
+		if from, to := match[2], match[3]; !f.vague || looksRandom(text[from:to]) {
+			shown.WriteString(text[done:from] + Hidden)
+			done = to
+		}
+	}
+	return shown.String() + text[done:]
+}

@@ -69,6 +69,19 @@ func (h *Hosts) Command(host string, args ...string) *exec.Cmd {
 	return exec.CommandContext(h.t.Context(), filepath.Join(h.dir, "on"), append([]string{host}, args...)...)
 }
 
+// OtherCommand returns a command that a second user runs on head, in the home /home/other.
+func (h *Hosts) OtherCommand(args ...string) *exec.Cmd {
+	h.t.Helper()
+	const otherID = userID + 1
+	home, id := filepath.Join(h.dir, "head/home/other"), strconv.Itoa(otherID)
+	h.check(os.MkdirAll(home, 0o755))
+	h.check(os.Chown(home, otherID, otherID))
+	return exec.CommandContext(h.t.Context(), "nsenter", append([]string{
+		"-t", strconv.Itoa(h.firstProcess("head")), "--net", "--mount", "--uts", "-S", id, "-G", id,
+		"env", "-i", "-C", "/home/other", "HOME=/home/other", "USER=other", "PATH=/usr/bin:/bin",
+	}, args...)...)
+}
+
 // Home returns the path at which the test sees a machine's home.
 func (h *Hosts) Home(host string) string { return filepath.Join(h.dir, host, "home/try") }
 

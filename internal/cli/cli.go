@@ -141,7 +141,7 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	if args, err = a.withSavedArgs(root, args); err != nil {
 		return a.report(err)
 	}
-	args, err = jobflags.ProtectLists(root, args)
+	args, err = jobflags.ProtectLists(root, jobflags.JoinShell(args))
 	if err != nil {
 		return a.report(usage("%w", err))
 	}

@@ -31,6 +31,10 @@ stages: [{command: "[[ -o pipefail ]] && echo {}", command_options: {shell: bash
 	w.want(w.runProgram("false | echo {}", "--shell=bash", ":::", "a"), 1, "", "status 1")
 	w.want(w.runProgram("[[ {} -eq 1 ]] && echo {}", "--shell=bash", ":::", "1", "x[$(echo)]"), 1, "1\n", "arithmetic")
 	w.want(w.runProgram("echo", "--shell=fish", ":::", "a"), 2, "", "neither sh nor bash")
+	w.want(w.runProgram("[[ -o pipefail ]] && echo {}", "--shell", "bash", ":::", "a"), 0, "a\n")
+	w.want(w.runProgram("echo {/} | cat", "--shell", "sh", "job.yaml"), 0, "job.yaml\n")
+	w.want(w.runProgram("echo", "--shell", "/bin/bash", "job.yaml"), 2, "", "write --shell=bash")
+	w.want(w.runProgram("echo", "--", ":::", "--shell", "bash"), 0, "--shell\nbash\n")
 }
 
 func TestAFileIsSetAsideAsAWhole(t *testing.T) {

@@ -179,6 +179,19 @@ func (f *Flags) pairs(name, path, usage string) *jobFlag {
 	})
 }
 
+// JoinShell turns --shell bash into --shell=bash. The flag's value is optional, so the parser would take a
+// shell's name for an input file. An unsupported shell is joined too, for the advice of parseShell.
+func JoinShell(args []string) []string {
+	shells := []string{"sh", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh"}
+	for i := 0; i+1 < len(args) && args[i] != "--" && args[i] != listMark; i++ {
+		name := strings.TrimPrefix(strings.TrimPrefix(args[i+1], "/usr"), "/bin/")
+		if args[i] == "--shell" && slices.Contains(shells, name) {
+			args = slices.Concat(args[:i], []string{"--shell=" + args[i+1]}, args[i+2:])
+		}
+	}
+	return args
+}
+
 // parseShell parses the value of --shell: a shell's name, true or false.
 func parseShell(s string) (protoreflect.EnumNumber, error) {
 	switch on, err := strconv.ParseBool(s); {
@@ -187,7 +200,7 @@ func parseShell(s string) (protoreflect.EnumNumber, error) {
 	case s == "sh" || on:
 		return pb.Shell_SHELL_SH.Number(), nil
 	case err != nil:
-		return 0, fmt.Errorf(`%q is neither sh nor bash: for another shell, write --command "zsh -c 'SCRIPT'"`, s)
+		return 0, fmt.Errorf(`%q is neither sh nor bash: write --shell=bash, or for another shell --command "zsh -c 'SCRIPT'"`, s)
 	}
 	return pb.Shell_SHELL_UNSPECIFIED.Number(), nil
 }

@@ -90,7 +90,8 @@ func (v Values) Describe() string {
 // scriptArgv returns a script and its arguments: $0, the values, and the rest of its own arguments.
 //
 // The script first moves the values to variables, because its functions have their own parameters.
-// ${v+"$v"} is one word both inside and outside double quotes. Each value travels behind an underscore, so
+// ${v+"${v}"} is one word both inside and outside double quotes. Without the inner braces, the login shell
+// of sudo -i would expand the variable to nothing. Each value travels behind an underscore, so
 // that a program around the shell, such as find, can't take it for its own syntax.
 func (w word) scriptArgv(v Values, own []string) []string {
 	var values []string
@@ -104,7 +105,7 @@ func (w word) scriptArgv(v Values, own []string) []string {
 			if h.integer {
 				references = append(references, "${"+name+"}")
 			} else {
-				references = append(references, "${"+name+`+"$`+name+`"}`)
+				references = append(references, "${"+name+`+"${`+name+`}"}`)
 			}
 		}
 		return strings.Join(references, " ")

@@ -37,7 +37,9 @@ func isShell(program string) bool {
 
 // startsNothing reports whether a program is known to take the name of a shell as mere text.
 func startsNothing(program string) bool {
-	return slices.Contains([]string{"echo", "printf", "grep", "egrep", "fgrep", "zgrep", "rg", "which"}, path.Base(program))
+	return slices.Contains([]string{
+		"echo", "printf", "grep", "egrep", "fgrep", "zgrep", "rg", "which", "ls", "cat", "cd", "cp", "mv", "mkdir", "tee",
+	}, path.Base(program))
 }
 
 // shellOptions returns the letters of a shell's options, and the index of the first argument after them.
@@ -75,15 +77,21 @@ func readsCode(command []string, first bool) bool {
 	switch name, args := path.Base(command[0]), command[1:]; {
 	case isShell(name):
 		letters, at := shellOptions(args)
-		return strings.Contains(letters, "s") || at == len(args) || args[at] == "/dev/stdin"
+		return !slices.Contains(args[:at], "--version") && (strings.Contains(letters, "s") || isPipe(args[at:]))
 	case name == "ssh":
 		return len(remoteCommand(args)) == 0
-	case name == "xargs": // -I puts the input into the script
-		return slices.ContainsFunc(args, isShell) && len(optionValue(args, "I", "--replace")) > 0
+	case name == "xargs": // -I and -i put the input into the script
+		replaces := len(optionValue(args, "I", "--replace"))+len(optionValue(args, "i", "--replace")) > 0
+		return replaces && slices.ContainsFunc(args, isShell)
 	case first && (name == "." || name == "source"):
-		return len(args) == 0 || args[0] == "/dev/stdin" // an outline has no <(…)
+		return isPipe(args)
 	}
 	return false
+}
+
+// isPipe reports whether a shell with these operands reads its script from a pipe. An outline has no <(…).
+func isPipe(operands []string) bool {
+	return len(operands) == 0 || operands[0] == "/dev/stdin" || path.Base(path.Dir(operands[0])) == "fd"
 }
 
 // codeOf returns the arguments of a command that are parsed as shell code. A name that is also a common
@@ -109,6 +117,10 @@ func codeOf(command []string, first bool) []string {
 		}
 	case "env":
 		return optionValue(args[:len(args)-len(operands(args, "uCS", "--unset", "--chdir", "--split-string"))], "S", "--split-string")
+	case "docker", "podman":
+		if slices.ContainsFunc(optionValue(args, "", "--entrypoint"), isShell) {
+			return optionValue(args, "c", "--command")
+		}
 	case "sbatch":
 		return optionValue(args, "", "--wrap")
 	}
@@ -160,9 +172,11 @@ func (c *Command) findScripts() (err error) {
 	first := slices.Index(outlines[:min(len(outlines), dryRunWords)], DryRun) + 1
 	for i := first; i < len(outlines) && c.parser == "" && !startsNothing(outlines[first]); i++ {
 		at := i + scriptIndex(outlines[i:])
-		// Values follow $0, so they can't be passed if xargs appends it.
-		lacksName := at == len(outlines)-1 && slices.ContainsFunc(outlines[:i], func(o string) bool { return path.Base(o) == "xargs" })
-		if at == i || lacksName || len(c.words[at].holes) == 0 || outlines[at] == valueMark {
+		losesValues := at > i && slices.ContainsFunc(outlines[:i], func(program string) bool {
+			// Values follow $0, which xargs may append. systemd-run expands the script's variables itself.
+			return path.Base(program) == "xargs" && at == len(outlines)-1 || path.Base(program) == "systemd-run"
+		})
+		if at == i || losesValues || len(c.words[at].holes) == 0 || outlines[at] == valueMark {
 			c.inspect(outlines[i:], i == first)
 			continue
 		}

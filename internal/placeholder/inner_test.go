@@ -4,6 +4,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -55,16 +56,33 @@ func TestInnerShellsGetValuesAsParameters(t *testing.T) {
 	}
 }
 
+// sudo -i and sudo -s pass a command through a shell, and escape all punctuation except _, - and $.
+func TestValuesSurviveTheLoginShellOfSudo(t *testing.T) {
+	argv, err := argvFor("sh,-c,echo out/{}", "a b")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, arg := range argv {
+		argv[i] = regexp.MustCompile(`[^\w$-]`).ReplaceAllString(arg, `\$0`)
+	}
+	if got, err := exec.Command("sh", "-c", strings.Join(argv, " ")).CombinedOutput(); string(got) != "out/a b\n" {
+		t.Errorf("got %q, %v", got, err)
+	}
+}
+
 func TestValuesThatAreParsedAgainMustBePlain(t *testing.T) {
 	commands := []string{
 		"ssh,host,cat", "timeout,5,ssh,-p,22,host,cat '{}'", `ssh,host,sh,-c,cat "$1",sh,{}`, "su,-,ada,-lc,cat {}", "su,--command=cat {}",
 		"flock,-w,5,lock,-c,cat {}", "env,-S,sh -c 'cat {}'", "fish,-c,cat {}", "watch,cat", "sbatch,--wrap,cat {}", "xargs,-a,f,sh,-c,cp $0 {}",
+		"docker,run,--entrypoint,sh,image,-c,cat {}", "podman,run,--entrypoint=/bin/bash,image,-lc,cat {}", "systemd-run,--user,sh,-c,cat {}",
 	}
 	for _, script := range []string{
 		"eval cat {}", `if A=1 \eval "cat '{}'"; then :; fi`, "a | 'sh' 2>&1 -c 'cat {}'", "bash \\\n -c \"cat {}\"", "a \"$(sh -c 'cat {}')\"",
 		"a `eval cat {}`", `sh -c "cat $(basename {})"`, `f={}; sh -c "cat ${f}"`, `f() { eval "cat $1"; }; f {}`, "echo cat {} | sh",
 		"bash <<EOF\ncat {}\nEOF", "ssh host <<EOF\ncat {}\nEOF", "cat <<E\n'\nE\neval cat {}", "trap 'rm {}' EXIT", `"$SHELL" -c 'cat {}'`,
 		"echo # it's\neval cat {}", "case a in a) eval cat {};; esac", "cat <(sh -c 'cat {}')", `sh -c "$(echo cat {})"`,
+		"ls {} | xargs -i sh -c 'cat {{}}'", `printf -v c 'cat %s' {}; eval "$c"`, "mapfile a <<<{}; eval cat $a", "ls {}; eval cat $_",
+		`: ${f:={}}; sh -c "cat $f"`, "time -p eval cat {}", "echo cat {} | bash /dev/fd/0",
 		". <(echo cat {})", "ls {} | xargs -I% sh -c 'cat %'", ": ; a=({}); eval cat $a", "function f { eval cat {}; }", "a \"`sh -c \\\"cat {}\\\"`\"",
 	} {
 		commands = append(commands, "sh,-c,"+script)
@@ -86,6 +104,7 @@ func TestHarmlessCommandsTakeAnyValue(t *testing.T) {
 		"grep,ssh,a,{}", "python,model.py,eval,--data,{}", "bash,script.sh,-c,a/{}", "flock,lock,gzip,-c,a/{}", "env,sort,-S,{}M", "ssh,-p,22,host,{}",
 		"su,-c,{}", "sudo,docker,run,image,sh,-c,cat {}", "xargs,-a,f,sh,-c,cp $1 {},sh", `sh,-c,eval "$(conda shell.bash hook)"; cat {}`,
 		`sh,-c,sh -c 'cat "$1"' sh {}`, `sh,-c,ssh $HOST "cat >{#}" <{}`, `sh,-c,t=$(mktemp); trap "rm $t" EXIT; cp {} $t`, "sh,-c,cat {} | grep bash",
+		"sh,-c,bash --version; cat {}", "sh,-c,cp {} logs/ssh", "sh,-c,mkdir -p out/sh; cat {}",
 	} {
 		if _, err := argvFor(command, hostile[0]); err != nil {
 			t.Errorf("%s: %v", command, err)

@@ -9,14 +9,16 @@ import (
 var (
 	variable   = regexp.MustCompile(`^\$(?:\{([\w@*]+)\}?|(\w+|[@*]))`)
 	assignment = regexp.MustCompile(`^\w+\+?=`)
+	// indirectAssignment matches a=(…), ${a:={}} and the commands that fill a variable.
+	indirectAssignment = regexp.MustCompile(`=\(|\$\{\w+:?=[^}]*` + valueMark + `|\b(printf +-v|mapfile|readarray)`)
 	// keywords may precede the name of a program.
-	keywords = []string{"if", "then", "elif", "else", "while", "until", "do", "!", "{", "time", "command", "builtin", "exec"}
+	keywords = []string{"if", "then", "elif", "else", "while", "until", "do", "!", "{", "time", "command", "builtin", "exec", "-p"}
 )
 
 // commandsOf splits the outline of a script into its simple commands, including those in $(…). They have
 // no quotes and redirections, and begin with their programs.
 func commandsOf(outline string) [][]string {
-	s := splitter{levels: []*level{{}}, storesValue: strings.Contains(outline, "=(")}
+	s := splitter{levels: []*level{{}}, storesValue: indirectAssignment.MatchString(outline)}
 	for text := outline; text != ""; {
 		text = text[s.take(text):]
 	}
@@ -90,7 +92,7 @@ func outlineOfVariable(name string) string {
 	switch {
 	case name == "SHELL" || name == "BASH" || name == "0":
 		return "bash"
-	case name == "@" || name == "*" || name == "MILLRACE_FILE" || integer.MatchString(name):
+	case slices.Contains([]string{"@", "*", "_", "MILLRACE_FILE"}, name) || integer.MatchString(name):
 		return derivedMark
 	}
 	return variableMark

@@ -26,9 +26,10 @@ func openPrivate(path string) (*os.Root, error) {
 		return nil, err
 	}
 	err = protectRoot(root, info.Mode())
+	forbidden := forbiddenModes(root)
 	for _, name := range topFolders {
 		if err == nil {
-			err = protectTopFolder(root, name)
+			err = protectTopFolder(root, name, forbidden)
 		}
 	}
 	if err != nil {
@@ -51,18 +52,31 @@ func protectRoot(root *os.Root, mode fs.FileMode) error {
 		slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return !slices.Contains(topFolders, e.Name()) })
 	isClosed := !hasOtherUses && root.Chmod(".", 0o700) == nil
 	if !isClosed && mode&0o022 != 0 {
-		return fmt.Errorf("other users can write to %s", filepath.Clean(root.Name()))
+		return fmt.Errorf("other users can write to %s (chmod go-w changes that)", filepath.Clean(root.Name()))
 	}
 	return nil
 }
 
-// protectTopFolder checks one of topFolders, and gives it mode 700. A copy of a store may have any modes.
-func protectTopFolder(root *os.Root, name string) error {
+// forbiddenModes returns the permissions that topFolders must lack. A project's own "log" or "runs" stays
+// readable, because the store's new files in it are private. A copy of a store may have readable files.
+func forbiddenModes(root *os.Root) fs.FileMode {
+	isOpen := func(name string) bool {
+		info, err := root.Lstat(name)
+		return err == nil && info.Mode()&0o077 != 0
+	}
+	if isOpen(".") && !isOpen(tempFolder) {
+		return 0o022
+	}
+	return 0o077
+}
+
+// protectTopFolder checks one of topFolders, and gives it mode 700 if it has a forbidden permission.
+func protectTopFolder(root *os.Root, name string, forbidden fs.FileMode) error {
 	info, err := root.Lstat(name)
 	if err == nil {
 		err = private.CheckOwner(filepath.Join(root.Name(), name), info)
 	}
-	if err == nil && info.IsDir() && info.Mode()&0o077 != 0 {
+	if err == nil && info.IsDir() && info.Mode()&forbidden != 0 {
 		err = root.Chmod(name, 0o700)
 	}
 	if errors.Is(err, fs.ErrNotExist) {

@@ -60,6 +60,23 @@ func TestAnExistingFolderBecomesPrivate(t *testing.T) {
 	}
 }
 
+func TestAProjectsOwnFoldersStayReadable(t *testing.T) {
+	for entry, want := range map[string]fs.FileMode{"src": 0o755, tempFolder: 0o700} {
+		existingFolder(t, 0o755, entry)
+		if err := errors.Join(os.Mkdir("store/log", 0o755), os.WriteFile("store/README", nil, 0o644)); err != nil {
+			t.Fatal(err)
+		}
+		f, err := OpenFolder("store")
+		if err != nil {
+			t.Fatal(err)
+		}
+		f.Close()
+		if info, _ := os.Stat("store/log"); info.Mode().Perm() != want {
+			t.Errorf("beside %s, log has mode %v, want %v", entry, info.Mode(), want)
+		}
+	}
+}
+
 func TestFoldersThatOthersControlAreRefused(t *testing.T) {
 	for _, c := range []struct {
 		mode                 fs.FileMode

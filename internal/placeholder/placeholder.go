@@ -1,6 +1,6 @@
 // Package placeholder puts a record's values into a command line, in place of {}, {1}, {name} and
-// their like. A value never chooses the program, and never becomes the syntax of a shell script. The
-// package doesn't decide which commands have placeholders, or where the values come from.
+// their like. A value never chooses the program, and reaches the shells that the command names only as data.
+// The package doesn't decide which commands have placeholders, or where the values come from.
 package placeholder
 
 import (

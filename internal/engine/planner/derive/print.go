@@ -155,10 +155,14 @@ func hasStablePlan(root node) bool {
 // withoutHints removes MATERIALIZED and NOT MATERIALIZED from a plan. They change only the values of volatile functions.
 var withoutHints = strings.NewReplacer("CTE_MATERIALIZE_ALWAYS", "CTE_MATERIALIZE_DEFAULT", "CTE_MATERIALIZE_NEVER", "CTE_MATERIALIZE_DEFAULT")
 
-// unnamedPlans returns the bound plans of checked queries, without aliases and positions. A plan is empty if
-// DuckDB can't bind the query, or can't serialize its plan.
+// unnamedPlans returns the bound plans of checked queries, without column names and positions. A plan is empty
+// if DuckDB can't bind the query, or can't serialize its plan.
 func unnamedPlans(ctx context.Context, q Querier, queries ...string) ([]string, error) {
-	const unnamed = `regexp_replace(json_serialize_plan(CAST(? AS VARCHAR), skip_null := true), '"query_location":\d+|"alias":"(?:[^"\\]|\\.)*"', '', 'g')`
+	const (
+		name    = `"(?:[^"\\]|\\.)*"`
+		ignored = `"query_location":\d+|"alias":` + name + `|"bound_columns":\[(?:` + name + `,?)*\]`
+		unnamed = `regexp_replace(json_serialize_plan(CAST(? AS VARCHAR), skip_null := true), '` + ignored + `', '', 'g')`
+	)
 	plans, err := evaluate(ctx, q, unnamed, queries)
 	for i, plan := range plans {
 		if strings.HasPrefix(plan, `{"error":true`) {

@@ -53,6 +53,17 @@ func TestMisprints(t *testing.T) {
 	}
 }
 
+func TestPlainDecimalsNeedNoRepair(t *testing.T) {
+	w := openWorld(t)
+	root, err := parseOne(t.Context(), w.db, "SELECT 12.50, -12.5, 0.05, .5, 2., -02.5")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, err := printAgain(t.Context(), w.db, root); got != "SELECT 12.50, -12.5, 0.05, .5, (2.), (-02.5)" {
+		t.Error(got, err)
+	}
+}
+
 // checkAnswer compares the answer of a query's derivation with DuckDB's.
 func (w *world) checkAnswer(query string) *Derivation {
 	w.t.Helper()
@@ -80,6 +91,7 @@ func TestBoundPlansShowWhatTreesLack(t *testing.T) {
 		"WITH r AS MATERIALIZED (SELECT 1) SELECT count(*) FROM input, r":                                        PartialMerge,
 		"SELECT en, count(*)::INT, max(k::JSON IS NULL) FILTER (false) FROM input WHERE k IS NULL GROUP BY en":   PartialMerge,
 		"SELECT en::ENUM('hi', 'lo', 'it''s'), sum(a::int8)::text FROM input GROUP BY 1":                         PartialMerge,
+		"WITH r AS (SELECT 1::DECIMAL(5, 1), apply([1], lambda x: x)) SELECT count(*) FROM input, r":             PartialMerge,
 		"SELECT g, k, count(*) FROM input GROUP BY ROLLUP (g), k":                                                PartialMerge,
 	} {
 		if d := w.checkAnswer(query); d.Kind != want {

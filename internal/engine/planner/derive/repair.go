@@ -3,6 +3,7 @@ package derive
 import (
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"slices"
@@ -101,12 +102,23 @@ func (r *repairer) keepNumbers(n node) {
 			return bracketed(s)
 		})
 	case "DECIMAL":
+		if isPlainDecimal(child(n, "value")) { // a query may have thousands, and each piece takes time
+			return
+		}
 		r.editExpression(n, func(s string) string {
 			unsigned := strings.TrimPrefix(s, "-")
 			whole, fraction, _ := strings.Cut(unsigned, ".")
 			return fmt.Sprintf("(%s%0*s.%s)", strings.TrimSuffix(s, unsigned), number(child(typ, "type_info")["width"])-len(fraction), whole, fraction)
 		})
 	}
+}
+
+// isPlainDecimal reports whether a DECIMAL value is known to have a fraction, and no needless leading zeros.
+func isPlainDecimal(value node) bool {
+	info := child(child(value, "type"), "type_info")
+	width, scale := number(info["width"]), number(info["scale"])
+	digits, _ := value["value"].(json.Number) // a wide value is an object
+	return scale > 0 && width <= max(scale+1, len(strings.TrimPrefix(string(digits), "-")))
 }
 
 // lacksBrackets reports whether DuckDB prints an expression so that an operator beside it may take a part of it.

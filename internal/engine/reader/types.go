@@ -165,6 +165,9 @@ func SplitTypes(list string) ([]string, bool) {
 func CutName(field string) (name, t string) {
 	if !strings.HasPrefix(field, `"`) {
 		name, t, _ = strings.Cut(field, " ")
+		if strings.Contains(name, "(") { // the field has no name, and the space may be inside its type's quotes
+			return field, ""
+		}
 		return name, t
 	}
 	end := 1

@@ -1,0 +1,14 @@
+package reader
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestMapTypeKeepsQuotesOfUnnamedFields(t *testing.T) {
+	for _, typ := range []string{`STRUCT(ENUM('a UNION('), ENUM('q'))`, `STRUCT(STRUCT("a UNION(" INTEGER))`} {
+		if got := MapType(typ, strings.ToLower); got != typ {
+			t.Errorf("%s became %s", typ, got)
+		}
+	}
+}

@@ -61,6 +61,8 @@ func isIgnored(n, reparsed node, key string) bool {
 	switch key {
 	case "query_location", "is_operator", "is_implicit", "syntax_type": // these only record the spelling
 		return true
+	case "materialized": // see keepMaterialized
+		return true
 	case "alias": // DuckDB prints an expression's alias wherever it counts
 		return class(n) != "" && reparsed[key] == ""
 	case "cast_type": // A rewrite may mix trees of both formats. The user's own casts were compared before it.

@@ -44,7 +44,28 @@ func parse(ctx context.Context, q Querier, query string) ([]any, error) {
 	for _, statement := range nodes(document, "statements") {
 		queries = append(queries, statement["node"])
 	}
-	return queries, nil
+	return queries, keepMaterialized(ctx, q, query, queries)
+}
+
+// keepMaterialized copies MATERIALIZED and NOT MATERIALIZED into trees with volatile functions, whose values depend
+// on them. Only DuckDB's newer format has them. WITH queries are matched by name, which checkReprint confirms.
+func keepMaterialized(ctx context.Context, q Querier, query string, trees []any) error {
+	if !strings.Contains(fold(query), "materialized") || !anywhere(trees, isVolatile) {
+		return nil
+	}
+	newer, err := serializeNewer(ctx, q, query)
+	hints := map[string]any{}
+	for n := range objects(newer) {
+		for _, entry := range withQueries(n) {
+			hints[text(entry, "key")] = child(entry, "value")["materialized"]
+		}
+	}
+	for n := range objects(trees) {
+		for _, entry := range withQueries(n) {
+			child(entry, "value")["materialized"] = hints[text(entry, "key")]
+		}
+	}
+	return err
 }
 
 // byteOffset converts the position of a syntax error, which counts characters.
